@@ -68,6 +68,7 @@ website:
           - distributed/30_topology.ipynb
           - distributed/31_wire.ipynb
           - distributed/32_world.ipynb
+          - distributed/collectives.ipynb
           - distributed/33_parallel.ipynb
           - distributed/33_powersgd.ipynb
           - distributed/ddp_methods.ipynb

@@ -34,6 +34,7 @@ from .averager import GossipAverager
 from .batchnorm import LatestInputs
 from .bucket import GossipBucket
 from .buffers import Buffers
+from .collectives import consensus_distance
 from .ddp_interface import DDPInterface, take_attributes, torchs_own
 from .exchange import Exchange, MemoryExchange, Pending
 from .gradient_sharing import GradientSharing
@@ -513,12 +514,7 @@ class GossipDataParallel(DDPInterface):
         self._meet("consensus_distance()")
         self._finish_pending()
         with self._workers.communication():
-            weights = torch.cat([p.flatten().float() for p in self.module.parameters() if p.requires_grad])
-            mean = weights.clone()
-            self._workers.average([mean])
-            spread = (weights - mean).square().sum()
-            self._workers.average([spread])
-            return (spread.sqrt() / mean.norm()).item()
+            return consensus_distance([self.module], self.process_group)
 
     # state
 

@@ -20,6 +20,7 @@ from torch.futures import Future
 from torch.nn.parallel import DistributedDataParallel
 
 from ..core import UserError
+from .collectives import gather
 from .machines import Machine, count_workers, whereabouts
 from .powersgd import powersgd_bytes, powersgd_hook, ring_factor
 
@@ -100,11 +101,10 @@ def use_method(
     if method == "ddp-machines":
         if compression not in _FORMATS:
             raise UserError(f"compression {compression} is not for ddp-machines; choose {' or '.join(_FORMATS)}.")
-        places: list[Any] = [None] * dist.get_world_size()
-        if dist.get_world_size(model.process_group) < len(places):
+        if dist.get_world_size(model.process_group) < dist.get_world_size():
             raise UserError("ddp-machines takes all processes; leave out process_group.")
-        dist.all_gather_object(places, whereabouts())
-        machine = Machine(count_workers(places), dist.get_rank(), next(model.parameters()).device, timeout=600)
+        sizes, device = count_workers(gather(whereabouts())), next(model.parameters()).device
+        machine = Machine(sizes, dist.get_rank(), device, timeout=600)
         mean = MachineMean(machine, _FORMATS[compression])
         model.register_comm_hook(mean, _machines_hook)
         vars(model)["bytes_a_step"] = mean.sent * sum(p.numel() for p in model.parameters() if p.requires_grad)

@@ -14,6 +14,7 @@ from torch import Tensor
 from torch.profiler import record_function
 
 from ..core import UserError
+from .collectives import gather
 from .topology import Topology
 from .world import World, message_timeout
 
@@ -98,7 +99,7 @@ class Exchange:
         process_group: dist.ProcessGroup | None = None,  # the workers, if they are only some of the processes, or if others talk in it, too
         ranks: list[int] | None = None,  # among all processes, of those that talk, if the others only help to make process groups; `world` is then a place in this list
     ):
-        dist.all_gather_object(theirs := [None] * dist.get_world_size(process_group), topology.rounds, group=process_group)
+        theirs = gather(topology.rounds, process_group)
         if odd := [rank for rank, rounds in enumerate(theirs) if rounds != theirs[0]]:
             raise UserError(f"workers {odd} make other groups from topology {topology.name} than worker 0; have all draw the same, with a fixed seed and from nothing that differs from node to node.")
         backend = backend_for(world.device, process_group)

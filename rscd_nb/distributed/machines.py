@@ -11,7 +11,6 @@ import platform
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate
-from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -20,6 +19,7 @@ from torch.profiler import record_function
 
 from ..config import TrainConfig
 from ..core import UserError
+from .collectives import gather
 from .exchange import Exchange, Pending, backend_for
 from .topology import Topology
 from .world import World, message_timeout
@@ -46,9 +46,7 @@ def find_machines(
     local_rank: int,  # of this worker on its machine
 ) -> tuple[int, ...]:  # raises UserError on all workers
     "Workers of each machine; all workers ask together."
-    places: list[Any] = [None] * dist.get_world_size()
-    dist.all_gather_object(places, (platform.node(), local_rank))
-    return count_workers(places)
+    return count_workers(gather((platform.node(), local_rank)))
 
 
 def equal_machines(

@@ -20,6 +20,7 @@ from torch.optim import Optimizer
 from torch.utils._pytree import tree_map
 
 from ..core import UserError
+from .collectives import average_, gather
 from .exchange import Exchange, MemoryExchange
 from .machines import Machine, MachineExchange
 from .topology import Topology
@@ -210,8 +211,7 @@ class Workers:
     ) -> None:  # raises UserError on all workers, or on none
         "Compare the workers."
         self.meet(call)
-        workers: list[Any] = [None] * self.size
-        dist.all_gather_object(workers, mine, group=self.process_group)
+        workers = gather(mine, self.process_group)
         for found in workers:
             if isinstance(found, str):
                 raise UserError(found)
@@ -226,9 +226,7 @@ class Workers:
         "Tell whether a tensor has the same bits on all workers, from sums of them."
         bits = tensor.view(torch.int32)
         sums = [part.sum(dtype=torch.int64).item() for part in (bits, bits[::2], bits[::3])]
-        everyone: list[Any] = [None] * self.size
-        dist.all_gather_object(everyone, sums, group=self.process_group)
-        return all(theirs == sums for theirs in everyone)
+        return all(theirs == sums for theirs in gather(sums, self.process_group))
 
     def broadcast(
         self,
@@ -242,12 +240,7 @@ class Workers:
 
     def average(self, tensors: list[Tensor]) -> None:
         "Replace tensors by their mean over the workers."
-        precision = torch.float64 if any(t.dtype == torch.float64 for t in tensors) else torch.float32
-        flat = torch.cat([t.flatten().to(precision) for t in tensors])
-        dist.all_reduce(flat, group=self.process_group)
-        flat /= self.size
-        for t, mean in zip(tensors, flat.split([t.numel() for t in tensors])):
-            t.copy_(mean.view_as(t))
+        average_(tensors, self.process_group)
 
 
 def _on_cpu(x: Any) -> Any:

@@ -19,9 +19,10 @@ from torch.nn.functional import cross_entropy
 
 from ..config import TrainConfig
 from ..core import UserError
+from ..distributed.collectives import gather
 from ..distributed.parallel import Parallel
 from .checkpoint import meetings_of
-from .rejoin import from_all, who_trains
+from .rejoin import who_trains
 
 # %% ../../nbs/training/43_division.ipynb #919bfac6
 def _without_noise(
@@ -104,7 +105,7 @@ def _by_speed(cfg: TrainConfig, sizes: Sequence[int], seconds_of: Callable[[int]
     rank, firsts = dist.get_rank(), [0, *accumulate(sizes)]
     images = divide_batch(cfg.batch_size, sizes, [1.0] * len(sizes), cfg.accumulate)
     for _ in range(2):
-        seconds = from_all(seconds_of(images[rank]))
+        seconds = gather(seconds_of(images[rank]))
         if not all(seconds):
             return images
         machines = [range(first, first + size) for first, size in zip(firsts, sizes)]

@@ -11,29 +11,19 @@ import json
 from collections import Counter
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
 import torch
 import torch.distributed as dist
 from loguru import logger
 
 from ..core import UserError, read_jsonl, write_atomic, writing
+from ..distributed.collectives import gather
 from ..distributed.machines import count_workers, whereabouts
 from ..distributed.parallel import Parallel
 from ..distributed.world import World, agreed, note_progress
 from .checkpoint import checkpoints_in, meetings_of, read_state, restore
 
 # %% ../../nbs/training/43_rejoin.ipynb #957edb78
-def from_all(
-    mine: Any,  # of this worker
-) -> list[Any]:  # by rank
-    "What each worker has; all ask together."
-    everyone: list[Any] = [None] * dist.get_world_size()
-    note_progress()
-    dist.all_gather_object(everyone, mine)
-    return everyone
-
-# %% ../../nbs/training/43_rejoin.ipynb #a13478ed
 def _listed(places: list[tuple[str, int | None]]) -> list[list]:  # by `whereabouts`
     "The name of each machine, and its number of workers."
     try:
@@ -46,7 +36,7 @@ def _listed(places: list[tuple[str, int | None]]) -> list[list]:  # by `whereabo
 
 def who_trains() -> list[list]:
     "The machines with their workers; all workers ask together."
-    return _listed(from_all(whereabouts()))
+    return _listed(gather(whereabouts()))
 
 
 def with_change(
@@ -131,7 +121,7 @@ def _head(path: Path) -> str:
 
 def _files(folder: Path, world: World) -> list[Path]:
     "The files of a checkpoint that this worker reads for all: each is read by one, whoever has it."
-    offers = from_all({p.name: _head(p) for p in sorted(folder.glob("rank*.pt"))} if world.leads_folder else {})
+    offers = gather({p.name: _head(p) for p in sorted(folder.glob("rank*.pt"))} if world.leads_folder else {})
     heads = {head for offer in offers for head in offer.values() if head}
     best = max(heads, key=lambda head: (len(json.loads(head)[0]), head), default="")
     reader = {
@@ -155,7 +145,7 @@ def _from_others(folder: Path, parallel: Parallel, step: int) -> dict | None:
         for name, t in state["model"].items() if drifts else ():
             if t.is_floating_point():
                 total[name] = total.get(name, 0) + images * t
-    found = from_all(told)
+    found = gather(told)
     if not (givers := [rank for rank, of_rank in enumerate(found) if of_rank]):
         return None
     state = _sent(_without_peers(first) if first and world.rank == givers[0] else None, givers[0], world.device)
@@ -179,7 +169,7 @@ def _fits(state: dict | None, parallel: Parallel) -> bool:  # the same on all wo
         was = state.get("trained_by"), state.get("groups"), state.get("machines")
         history = json.dumps(state["progress"].get("took_part"))
         is_same = was == (parallel.workers, meetings_of(parallel), machines)
-    everyone = from_all((is_same, history))
+    everyone = gather((is_same, history))
     return is_same and everyone == [everyone[0]] * len(everyone)
 
 # %% ../../nbs/training/43_rejoin.ipynb #52b67707
@@ -189,7 +179,7 @@ def rejoin(
 ) -> tuple[dict, bool]:  # raises UserError on all ranks if there are checkpoints and none can be read
     "Restore every worker to the newest state anywhere; the loop's progress, and whether all are to save at once."
     world, folder = parallel.world, run_dir / "checkpoints"
-    steps = set().union(*from_all(set(checkpoints_in(folder))))
+    steps = set().union(*gather(set(checkpoints_in(folder))))
     for step in sorted(steps, reverse=True):
         place = folder / f"step-{step:08d}"
         path = place / f"rank{world.rank}.pt"
@@ -218,7 +208,7 @@ def share_metrics(
     path = run_dir / "metrics.jsonl"
     lines = [line for line in read_jsonl(path) if line.get("step", step + 1) <= step] if world.leads_folder else []
     epochs = sum(line.get("kind") == "epoch" for line in lines)
-    numbers = from_all(epochs if world.leads_folder else None)
+    numbers = gather(epochs if world.leads_folder else None)
     most = max(n for n in numbers if n is not None)
     if all(n in (None, most) for n in numbers):
         return
