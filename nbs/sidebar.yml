@@ -81,12 +81,12 @@ website:
           - distributed/37_gossip.ipynb
           - distributed/38_workers.ipynb
           - distributed/38_steps.ipynb
-          - distributed/averager.ipynb
+          - distributed/loop_monitor.ipynb
           - distributed/batchnorm.ipynb
           - distributed/buffers.ipynb
           - distributed/loop_check.ipynb
           - distributed/gradient_sharing.ipynb
-          - distributed/arguments.ipynb
+          - distributed/options.ipynb
           - distributed/38_ddp_interface.ipynb
           - distributed/38_diloco.ipynb
           - distributed/39_data_parallel.ipynb

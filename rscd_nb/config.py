@@ -96,9 +96,12 @@ class DataConfig(_Frozen):
             return "IID"
         return {"iid": "IID", "dirichlet": f"Dirichlet({self.alpha:g})", "classes": f"{self.classes_per_worker} classes a worker"}[self.partition]
 
+# %% ../nbs/01_config.ipynb #5c84b67b
+OTHER_NAMES = {"compression": "wire", "compression_rank": "wire_rank", "bucket_cap_mb": "bucket_mb"}  # GossipDataParallel's -> a configuration's
+
 # %% ../nbs/01_config.ipynb #1c3f8953
 OWN = ("model", "strategy", "topology", "wire")  # fields of TrainConfig that may name FILE.py:NAME
-LATER = {"padding": 0, "simulate": 0, "width": 32, "depth": 1, "norm": "batch", "second_moment": "local", "scale_lr": "none", "outer_lr": 0.7, "outer_momentum": 0.9, "fragments": 1, "overlap": 0, "order": "awc", "rounds_per_step": 1, "full_sync_steps": 0, "logit_adjustment": 0.0, "fix_bn": None, "first_moment": "local", "weights": None, "between": "workers", "save_minutes": 0, "shares": "speed"}  # newer fields, with the value that older runs had: those keep their names
+LATER = {"padding": 0, "simulate": 0, "width": 32, "depth": 1, "norm": "batch", "second_moment": "local", "scale_lr": "none", "outer_lr": 0.7, "outer_momentum": 0.9, "fragments": 1, "overlap": 0, "order": "awc", "rounds_per_step": 1, "full_sync_steps": 0, "logit_adjustment": 0.0, "fix_bn": None, "first_moment": "local", "weights": None, "between": "workers", "save_minutes": 0, "shares": "speed", "correct_noise": False}  # newer fields, with the value that older runs had: those keep their names
 SHARED = ("shared", "sketched")  # values of `second_moment` that workers average
 
 
@@ -139,6 +142,7 @@ class TrainConfig(_Frozen):
     optimizer: Literal["adam", "adamw", "sgd", "accum-adam", "accum-adamw"] = Field("adamw", description="Update rule; accum-adam and accum-adamw are decent-dp's.")
     first_moment: Literal["local", "mixed"] = Field("local", description="For second_moment shared or sketched, in gossip with order=atc: the mean of the worker's gradients (local), or that and what mixing did to its weights (mixed; for label skew). With it no update of a parameter has a root mean square of more than lr.")
     second_moment: Literal["local", "global", "shared", "sketched"] = Field("local", description="For adam and adamw of workers that step alone: their own gradients' second moment (local), an estimate of the mean gradient's (global), their own averaged with peers, by rows and columns (shared; for label skew; gossip and allreduce), or that of the mean over the peers of a step, from sketches of gradients (sketched; gossip with rounds that average over all). With sketched no update of a parameter has a root mean square of more than 2 lr.")
+    correct_noise: bool = Field(False, description="For gossip: Adam and clip_norm take a worker's gradient for as long as the mean of all, so that All-Reduce's settings fit. GossipDataParallel does so by default.")
     lr: float = Field(2e-3, gt=0, description="Peak learning rate.")
     scale_lr: Literal["none", "sqrt", "linear"] = Field("none", description="Multiply lr and min_lr by this function of the number of workers, if each takes steps of its own (gossip, decent-dp, diloco, local SGD); in their initial steps with averaged gradients, too.")
     weight_decay: float = Field(0.05, ge=0, description="Not applied to norms and biases.")
@@ -172,7 +176,9 @@ class TrainConfig(_Frozen):
     @model_validator(mode="before")
     @classmethod
     def _old_name(cls, values):
-        "Records of runs before sync_every had this name call it every."
+        "Records of runs before sync_every had this name call it every. GossipDataParallel's names are taken, too; of two for one key the later counts."
+        if isinstance(values, dict):
+            values = {OTHER_NAMES.get(name, name): value for name, value in values.items()}
         if isinstance(values, dict) and "every" in values and "sync_every" not in values:
             values = {("sync_every" if name == "every" else name): value for name, value in values.items()}
         return values
@@ -185,6 +191,10 @@ class TrainConfig(_Frozen):
             raise ValueError(f"{self.model} has one input size, but crop is {self.crop} and val_crop {self.val_crop}; make them equal")
         if self.second_moment != "local" and self.optimizer not in ("adam", "adamw"):
             raise ValueError(f"second_moment {self.second_moment} is for adam and adamw, not for {self.optimizer}; set second_moment=local, or another optimizer")
+        if self.correct_noise and self.strategy in ("allreduce", "decent-dp", "diloco"):
+            raise ValueError(f"correct_noise is for gossip, not for {self.strategy}; leave it out")
+        if self.correct_noise and (self.second_moment != "local" or self.optimizer.startswith("accum")):
+            raise ValueError("correct_noise is for sgd, adam and adamw with second_moment=local; leave it out, or choose one of these")
         if self.first_moment == "mixed" and self.second_moment not in SHARED:
             raise ValueError(f"first_moment mixed is for second_moment shared and sketched, not for {self.second_moment}; set first_moment=local, or another second_moment")
         return self

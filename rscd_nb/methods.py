@@ -95,6 +95,7 @@ def _details(rule: dict) -> list[str]:
         + ["between machines"] * (rule.get("between") == "machines")
         + [f"{rule.get('rounds_per_step')} rounds"] * (rule.get("rounds_per_step", 1) > 1)
         + ["ATC"] * (rule.get("order") == "atc")
+        + ["corrected"] * bool(rule.get("correct_noise"))
         + ["global moment"] * (rule.get("second_moment") == "global")
         + ["shared moment"] * (rule.get("second_moment") == "shared")
         + ["sketched moment"] * (rule.get("second_moment") == "sketched")

@@ -96,11 +96,19 @@ class LatestInputs:
         while sum(size for size, *_ in self._inputs) - self._inputs[0][0] >= self.examples:
             self._inputs.popleft()
 
+    def _forward(self, batch: Any) -> None:
+        "Pass a loader's batch through the model, as torch's `update_bn` does."
+        inputs = batch[0] if isinstance(batch, (list, tuple)) else batch
+        device = self._norms[0].running_mean.device
+        inputs = tree_map(lambda x: x.to(device) if isinstance(x, Tensor) else x, inputs)
+        self.module(**inputs) if isinstance(inputs, dict) else self.module(inputs)
+
     def measure(
         self,
         average: Callable[[list[Tensor]], None],  # replaces tensors by their mean over all workers
+        batches: Iterable[Any] | None = None,  # inputs, or sequences that begin with them; None: the latest examples
     ) -> None:
-        "Measure BatchNorm's statistics with these examples."
+        "Measure BatchNorm's statistics."
         if not self._norms:
             return
         are_trained = self._norms[0].running_mean.new_tensor([float(m in self._trained) for m in self._norms])
@@ -108,6 +116,8 @@ class LatestInputs:
         if norms := [m for m, anywhere in zip(self._norms, are_trained.tolist()) if anywhere]:
             modes = [(m, m.training) for m in self.module.modules()]
             self.module.eval()
-            measure_statistics(norms, [partial(self.module, *a, **k) for _, a, k in self._inputs], average)
+            latest = [partial(self.module, *args, **kwargs) for _, args, kwargs in self._inputs]
+            passes = latest if batches is None else (partial(self._forward, batch) for batch in batches)
+            measure_statistics(norms, passes, average)
             for m, mode in modes:
                 m.training = mode

@@ -8,11 +8,15 @@ __all__ = ['FlatParameters', 'GossipBucket', 'saved_exchange', 'fill_buckets', '
 
 # %% ../../nbs/distributed/37_bucket.ipynb #5cfdd5ff
 import math
-from collections.abc import Callable, Sequence
-from typing import Protocol
+from collections import defaultdict
+from collections.abc import Callable, Generator, Sequence
+from contextlib import ExitStack, contextmanager
+from typing import Any, Protocol
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
+from torch.overrides import TorchFunctionMode
+from torch.utils._pytree import tree_leaves
 
 from ..config import TrainConfig
 from ..core import UserError
@@ -93,7 +97,7 @@ class FlatParameters:
             p.add_(place - p.float()) if p.dtype == torch.float64 else p.copy_(place)
 
 # %% ../../nbs/distributed/37_bucket.ipynb #4a542a55
-class _Sharing(Protocol):
+class SharingOptimizer(Protocol):
     "An optimizer whose second moment workers average."
 
     def shared(self, p: Tensor) -> list[Tensor]: ...
@@ -104,7 +108,7 @@ class SharedMoment:
 
     def __init__(
         self,
-        optimizer: _Sharing,  # has the moment of these parameters
+        optimizer: SharingOptimizer,  # has the moment of these parameters
         params: Sequence[Tensor],  # of a bucket
         channel: int,  # of the transport
     ) -> None:
@@ -285,7 +289,7 @@ class GossipBucket(FlatParameters):
         self.wire_state = {tuple(group): self._here(tensors) for group, tensors in state["wire"]}
         self.pending = self._exchange_again(state["pending"])
         if self.moment:
-            self.moment.pending = self._exchange_again(state["moment"])
+            self.moment.pending = self._exchange_again(state.get("moment"))
         self.memory = {name: t.to(self.flat.device) for name, t in state.get("memory", {}).items()}
         self.is_sent_late = state.get("is_sent_late", False)
 
@@ -344,6 +348,71 @@ def plan_buckets(
         limit = min(limit, sum(p.numel() for _, p in named) * 4 / 2**20 / sync_every / 2)
     runs = fill_buckets(named, limit)
     return list(zip(runs, assign_phases([lay_out([p for _, p in run])[1] for run in runs], sync_every)))
+
+# %% ../../nbs/distributed/37_bucket.ipynb #a3471b1c
+class _WeightUse(TorchFunctionMode):
+    "Notes the weights that each module uses."
+
+    def __init__(self, model: nn.Module) -> None:
+        super().__init__()
+        self.running = [model]  # modules, the innermost last
+        self.used: defaultdict[nn.Module, set[int]] = defaultdict(set)
+
+    def enter(self, module: nn.Module, *_: Any) -> None:
+        self.running.append(module)
+
+    def leave(self, *_: Any) -> None:
+        self.running.pop()
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        self.used[self.running[-1]] |= {id(x) for x in tree_leaves((args, kwargs)) if isinstance(x, nn.Parameter)}
+        return func(*args, **kwargs or {})
+
+
+def _is_compiled(module: nn.Module) -> bool:
+    is_wrapped = hasattr(module, "_orig_mod") or isinstance(module, torch.jit.ScriptModule)
+    return is_wrapped or module._compiled_call_impl is not None or "forward" in vars(module)
+
+
+class LayerBuckets:
+    "The buckets that each layer of a model waits for."
+
+    def __init__(self, model: nn.Module) -> None:
+        self.model = model
+        self._used: dict[nn.Module, set[int]] = {}  # weights by id; empty before the first pass
+
+    @contextmanager
+    def just_in_time(
+        self,
+        buckets: list[GossipBucket],  # with a pending exchange
+        mix: Callable[[list[GossipBucket]], None],  # takes in what is still pending
+    ) -> Generator[None]:
+        "Have buckets mixed during a forward pass, each before its first use."
+        with ExitStack() as hooks:
+            if not self._used:
+                mix(buckets)
+                hooks.enter_context(self._first_pass())
+            bucket_of = {id(p): bucket for bucket in buckets if bucket.pending for p in bucket.params}
+            for module, weights in self._used.items():
+                if mine := [bucket_of[weight] for weight in weights if weight in bucket_of]:
+                    # before other hooks, of which weight_norm's computes a weight
+                    hooks.enter_context(module.register_forward_pre_hook(lambda *_, mine=mine: mix(mine), prepend=True))
+            yield
+        mix(buckets)  # unused parameters
+
+    @contextmanager
+    def _first_pass(self) -> Generator[None]:
+        "Note who uses which weights. Compiled modules take no hooks: with them every pass waits for everything."
+        modules, use = list(self.model.modules()), _WeightUse(self.model)
+        if any(map(_is_compiled, modules)):
+            yield
+            return
+        with ExitStack() as hooks, use:
+            for module in modules:
+                hooks.enter_context(module.register_forward_pre_hook(use.enter, prepend=True))
+                hooks.enter_context(module.register_forward_hook(use.leave, always_call=True))
+            yield
+        self._used = {module: use.used[module] | set(map(id, module.parameters(recurse=False))) for module in modules}
 
 # %% ../../nbs/distributed/37_bucket.ipynb #36e21d1f
 def check_compression(

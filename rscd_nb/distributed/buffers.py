@@ -37,6 +37,7 @@ class Buffers:
         self._changes = 0  # that rank 0 has written, and the others have taken
         self._asked, self._cost = 0.0, 1.0  # when the others looked, and the least seconds that it took
         self._passes = 0  # since then
+        self._waiting: list[tuple[int, dict[int, Tensor]]] = []  # changes, with the backward passes before them
 
     @property
     def are_watched(self) -> bool:
@@ -55,28 +56,32 @@ class Buffers:
 
     def exchange(
         self,
+        passes: int,  # backward passes of this worker so far
         is_due: bool = False,  # whether to look in any case
     ) -> None:
         "Tell the others what the loop has changed on rank 0, or look for it."
         if not self.are_watched:
             return
         if self.workers.rank == 0:
-            self._tell()
+            self._tell(passes)
             return
         self._passes += 1
         if is_due or self._passes >= _PASSES or time.monotonic() - self._asked > self._cost / _SHARE:
             self._passes, began = 0, time.monotonic()
             while self.workers.store.check([self._key]):
-                self._take()
+                self._waiting.append(torch.load(io.BytesIO(self.workers.store.get(self._key)), weights_only=True))
+                self._changes += 1
             self._asked = time.monotonic()
             self._cost = min(self._cost, self._asked - began)
+        while self._waiting and self._waiting[0][0] <= passes:  # rank 0 may be some steps ahead
+            self._take(self._waiting.pop(0)[1])
 
     @property
     def _key(self) -> str:
         "Of the next change, in the store."
         return f"buffers/{self._changes}"
 
-    def _tell(self) -> None:
+    def _tell(self, passes: int) -> None:
         "Write down the buffers that the loop has changed."
         now = self._state()
         changed = [k for k, (before, after) in enumerate(zip(self._seen, now)) if before != after]
@@ -84,20 +89,19 @@ class Buffers:
         found = {k: self._places[k][0].get(self._places[k][1]) for k in changed}
         if found := {k: buffer.detach().cpu().clone() for k, buffer in found.items() if buffer is not None}:
             file = io.BytesIO()
-            torch.save(found, file)
+            torch.save([passes, found], file)
             self.workers.store.set(self._key, file.getvalue())  # ty: ignore[invalid-argument-type]
             self._changes += 1
 
     @torch.no_grad()
-    def _take(self) -> None:
+    def _take(self, change: dict[int, Tensor]) -> None:
         "Have the values of the next change."
-        for k, value in torch.load(io.BytesIO(self.workers.store.get(self._key)), weights_only=True).items():
+        for k, value in change.items():
             buffers, name = self._places[k]
             if (mine := buffers[name]) is not None and mine.shape == value.shape:
                 mine.copy_(value)
             else:
                 buffers[name] = value.to(self.workers.device)
-        self._changes += 1
 
     @torch.no_grad()
     def broadcast(self) -> None:

@@ -6,17 +6,15 @@
 __all__ = ['GossipDataParallel']
 
 # %% ../../nbs/distributed/39_data_parallel.ipynb #ce3a484f
-import itertools
 import os
+import platform
 import sys
-import weakref
-from collections.abc import Generator, Sequence
+from collections.abc import Generator, Iterable, Sequence
 from contextlib import contextmanager, suppress
 from copy import deepcopy
-from functools import cache, partial
+from dataclasses import replace
 from multiprocessing.util import Finalize
-from typing import Any, Literal
-from weakref import WeakMethod
+from typing import Any, Literal, Self
 
 import torch
 import torch.distributed as dist
@@ -28,34 +26,58 @@ from torch.utils._pytree import tree_map
 
 from ..config import TrainConfig
 from ..core import UserError
-from .arguments import check_ddp_arguments, check_module, check_steps, default_order, find_topology
-from .arguments import default_topology as default_topology
-from .averager import GossipAverager
-from .batchnorm import LatestInputs
-from .bucket import GossipBucket
-from .buffers import Buffers
-from .collectives import consensus_distance
+from .bucket import GossipBucket, LayerBuckets, check_compression, plan_buckets
+from .collectives import consensus_distance, gather
 from .ddp_interface import DDPInterface, take_attributes, torchs_own
 from .exchange import Exchange, MemoryExchange, Pending
-from .gradient_sharing import GradientSharing
-from .loop_check import optimizers_of
+from .loop_monitor import LoopMonitor, WithoutBatches
 from .machines import count_workers, equal_machines, whereabouts
 from .memory import keep_freed_memory
-from .steps import model_numbers, watch_loops, weights_of, wrapped_models
+from .options import GossipOptions, check_ddp_arguments, check_module
+from .options import default_topology as default_topology
 from .topology import Topology
+from .wire import Piece, Wire, find_wire
 from .workers import Workers, in_arguments
-from ..models.noise import GradientNoise, remembers_squares, remove_noise
+from .world import World
+from ..models.noise import GradientNoise, remove_noise
 
 # Exchanges have a communicator of their own beside the script's: NCCL may lock up, unless it starts their kernels in
 # the program's order.
 os.environ.setdefault("NCCL_LAUNCH_ORDER_IMPLICIT", "1")
 
-# %% ../../nbs/distributed/39_data_parallel.ipynb #6b3602a0
+# %% ../../nbs/distributed/39_data_parallel.ipynb #d4a7547c
+_RENEWAL = 100  # exchanges of a bucket until the first worker of a machine gives the others its weights
+
+
+def _option(name: str) -> Any:
+    "An attribute of the model that is one of its options."
+    return property(
+        lambda model: getattr(model._options, name),
+        lambda model, value: setattr(model._options, name, value),
+        doc="As the argument of this name.",
+    )
+
+
+def _finish_exchanges(buckets: list[GossipBucket]) -> None:
+    "Wait for the messages of the last step: a worker that ended now would hang up on peers that still listen."
+    if hasattr(sys, "last_value"):  # the process ends with an error
+        return
+    with suppress(RuntimeError):  # the peers have ended
+        for bucket in buckets:
+            if bucket.pending:
+                Pending.wait(bucket.pending)  # what a machine would pass on is of no use any more
+            if bucket.flat.is_cuda:  # `wait` was for the GPU
+                torch.cuda.synchronize(bucket.flat.device)
+
+# %% ../../nbs/distributed/39_data_parallel.ipynb #1813f888
 class GossipDataParallel(DDPInterface):
     "A module whose workers average weights with a few peers, in place of torch's DistributedDataParallel."
 
-    _averager_type = GossipAverager
-    _outer: dict[str, Any] = {}  # its settings, beside those of gossip
+    bucket_cap_mb, sync_every, order = _option("bucket_cap_mb"), _option("sync_every"), _option("order")
+    rounds_per_step, between, correct_noise = _option("rounds_per_step"), _option("between"), _option("correct_noise")
+    _outer_options: dict[str, Any] = {}  # of DiLoCo
+    _is_monitored = False  # True in a script; a run of the study tells of its updates itself
+    _sync_steps = 0  # at the beginning, in which all is sent, whatever `sync_every` says
 
     def __init__(
         self,
@@ -80,355 +102,153 @@ class GossipDataParallel(DDPInterface):
         correct_noise: bool = True,  # Adam and clip_grad_norm_ take gradients for as long as their mean over workers
         **ddp_arguments: Any,  # others of DDP: taken if they do no harm
     ) -> None:  # raises UserError on all workers
+        options = GossipOptions(
+            compression=ddp_arguments.pop("wire", compression),
+            compression_rank=ddp_arguments.pop("wire_rank", compression_rank),
+            bucket_cap_mb=ddp_arguments.pop("bucket_mb", bucket_cap_mb),
+            topology=topology,
+            workers_per_node=workers_per_node,
+            sync_every=sync_every,
+            order=order,
+            rounds_per_step=rounds_per_step,
+            between=between,
+            correct_noise=correct_noise,
+            **self._outer_options,
+        )
         check_ddp_arguments(ddp_arguments)
         if not dist.is_initialized():
             why = "there is no process group; start the script with torchrun, and call init_process_group() first."
             raise UserError(why)
-        super().__init__()
-        self.module, self.device_ids = module, device_ids
-        self.device = next((p.device for p in module.parameters()), torch.device("cpu"))
-        keep_freed_memory(self.device.type)
-        self.process_group: dist.ProcessGroup = process_group or dist.group.WORLD  # ty: ignore[invalid-assignment]
-        self._workers = Workers(self.process_group, self.device, timeout)
-        self.bucket_cap_mb, self.sync_every = bucket_cap_mb, sync_every
-        self.order = order or default_order(between, rounds_per_step)
-        self.rounds_per_step, self.correct_noise = rounds_per_step, correct_noise
-        self.between, sizes = between, None
-        where = self._workers.meet("GossipDataParallel(...)", whereabouts())
-        try:
-            check_module(module, self.device, self.process_group)
-            check_steps(between, self.order, sync_every, rounds_per_step, device_ids)
-            if between == "machines":
-                sizes = self._machines(where, workers_per_node)
-            self.topology = find_topology(topology, self._workers.size, workers_per_node, sizes)
-            self._averager_type.check_format(compression, self.topology)
-            more = {"bucket_mb": bucket_cap_mb, "sync_every": sync_every, **self._outer}
-            self._cfg = TrainConfig(wire=compression, wire_rank=compression_rank).model_copy(update=more)
-            alike = self._alike | {"compression": compression, **self._outer}
-        except UserError as e:
-            alike = in_arguments(str(e))
-        with self._workers.communication():
-            self._workers.check_alike("GossipDataParallel(...)", alike)
-            if init_sync:
-                for tensor in (*module.parameters(), *module.buffers()):
-                    self._workers.broadcast(tensor)
-            if sizes:
-                machine = self._workers.join_machine(sizes)
-                for p in module.parameters():
-                    machine.pass_on(p)
-        self.broadcast_buffers = broadcast_buffers is not False
+        device = next((p.device for p in module.parameters()), torch.device("cpu"))
+        keep_freed_memory(device.type)
+        group: Any = process_group or dist.group.WORLD
+        self._wrap(module, Workers(group, device, timeout), options)
+        self.device_ids, self.broadcast_buffers = device_ids, broadcast_buffers is not False
+        self._meet_workers(init_sync)
         of_ddp = {name: bool(ddp_arguments.get(name)) for name in ("static_graph", "find_unused_parameters")}
         vars(self).update(of_ddp)
         take_attributes(self, torchs_own(module, self.process_group, **of_ddp))
-        self._begin_training()
-        _watch(self)
+        self._monitor_loop()
 
-    def _begin_training(self) -> None:
-        "Have no buckets, and know of no optimizer."
-        self.require_backward_grad_sync = True  # a step taken while it is False exchanges nothing
-        self._averager = self._averager_type(self._cfg, self._workers, self.topology)
-        self._stepped_by: weakref.WeakKeyDictionary = weakref.WeakKeyDictionary()  # optimizer -> ids, buckets
-        self._strangers: weakref.WeakKeyDictionary = weakref.WeakKeyDictionary()  # other models' optimizer -> its size
-        self._evaluated = 0  # backward passes before the latest evaluation
-        self._exchanged_for = 0  # steps of optimizers
-        self._stepped: list[list[GossipBucket]] = []  # by one optimizer or several in turn, after the last forward pass
-        self._late: list[GossipBucket] = []  # to be sent when the next forward pass begins
-        self._noise, self._is_corrected = GradientNoise(self._workers.models), False
-        self._weights = list(self.module.parameters())  # at the latest forward pass
-        self._is_new_turn = False
-        self._has_new_weights = self._has_new_state = self._is_averaged = False
-        self._latest = LatestInputs(self.module, self._workers.size)
-        self._buffers_of_all = Buffers(self.module, self._workers, self.broadcast_buffers)
-        self._prepare = torch.compiler.disable(type(self)._before_forward)  # never a part of a compiled forward pass
-        self._conclude = torch.compiler.disable(type(self)._after_forward)
-        share_weights = partial(_call, WeakMethod(self._share_weights))
-        settings = self.correct_noise, self.find_unused_parameters
-        self._gradients = GradientSharing(self._workers, *settings, self._buffers_of_all, share_weights)
+    # A step: mix, update, send. An algorithm of one's own overrides these.
+
+    def mix(
+        self,
+        bucket: GossipBucket,  # whose exchange may be pending
+    ) -> None:
+        "Take in the peers' messages: `bucket.flat` moves to the mean of their weights and its own."
+        bucket.mix(self._workers.place)
+
+    def update(
+        self,
+        bucket: GossipBucket,  # whose gradients are ready
+    ) -> None:
+        "Do nothing, just before the optimizer steps: the place to change gradients."
+
+    def send(
+        self,
+        bucket: GossipBucket,  # with new weights
+    ) -> None:
+        "Start an exchange with the peers of the bucket's next round, if its phase has come."
+        if self.is_due(bucket):
+            bucket.sent_in = bucket.steps
+            self._renew_machine(bucket)
+            self._bytes_sent += bucket.send(bucket.exchange, self.topology, self._workers.place)
+
+    def is_due(
+        self,
+        bucket: GossipBucket,  # any
+    ) -> bool:
+        "Tell whether a bucket is sent in this step."
+        return bucket.steps <= self._sync_steps or bucket.steps % self.sync_every == bucket.phase
+
+    def _begin_update(
+        self, buckets: Sequence[GossipBucket], is_counted: bool = True, has_gradients: bool = True
+    ) -> None:
+        "The part of a step before the optimizer's."
+        for bucket in buckets:
+            bucket.steps += is_counted
+            self.mix(bucket)  # with order atc nothing is pending any more
+            if has_gradients:
+                self.update(bucket)
+
+    def _exchange(self, buckets: Sequence[GossipBucket]) -> None:
+        "The part of a step after the optimizer's."
+        for bucket in buckets:
+            self.send(bucket)
+        for _ in range(self.rounds_per_step - 1):
+            self._another_round(buckets)
+
+    def _another_round(self, buckets: Sequence[GossipBucket]) -> None:
+        "Take in this step's messages, and send once more."
+        for bucket in buckets:
+            if bucket.sent_in == bucket.steps:
+                self.mix(bucket)
+                self.send(bucket)
+
+    def _renew_machine(self, bucket: GossipBucket) -> None:
+        "Now and then give all workers of a machine the weights of the first, and what it remembers of peers."
+        machine = self._workers.machine
+        if machine and machine.group and bucket.rounds % _RENEWAL == _RENEWAL - 1:
+            bucket.read_weights()
+            for tensor in (bucket.flat, *(t for state in bucket.wire_state.values() for t in state if t.ndim)):
+                machine.pass_on(tensor)
+            bucket.write_weights()
 
     @property
-    def _buckets(self) -> list[GossipBucket]:
-        return self._averager.buckets
+    def bytes_sent(self) -> int:
+        "Size of this worker's messages so far; between machines, of its machine's."
+        return self._bytes_sent + (round(self._monitor.gradients.bytes_sent) if self._is_monitored else 0)
 
-    @property
-    def bytes_sent(self) -> int:  # by this worker
-        "Size of all messages so far."
-        return self._averager._bytes_sent + round(self._gradients.bytes_sent)
-
-    zero_grad = nn.Module.zero_grad  # as of any module
+    # the forward pass
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
         "The module's output."
-        self._prepare(self)
+        is_layerwise = self._prepare(self, torch.compiler.is_compiling())
         if self.device_ids and self.device.type == "cuda":
             args, kwargs = tree_map(lambda x: x.to(self.device) if isinstance(x, Tensor) else x, (args, kwargs))
-        output = self.module(*args, **kwargs)
-        if self._buffers_of_all.are_watched or self._latest.has_norms:
-            self._conclude(self, args, kwargs)
+        if is_layerwise:
+            with self._layers.just_in_time(self._arriving(), self._mix_all):
+                output = self.module(*args, **kwargs)
+        else:
+            output = self.module(*args, **kwargs)
+        if self._is_monitored and (self._monitor.buffers.are_watched or self._monitor.latest_inputs.has_norms):
+            self._conclude(self._monitor, args, kwargs)
         return output
 
-    def _after_forward(self, args: Any, kwargs: Any) -> None:
-        "Tell what the model has done to its buffers from what the loop will do."
-        self._buffers_of_all.note()
-        if torch.is_grad_enabled():
-            self._latest.keep(args, kwargs)
+    def _before_forward(self, is_compiled: bool) -> bool:  # whether messages are left to the layers
+        "Take in what the forward pass needs."
+        if self._is_monitored:
+            self._monitor.before_forward()
+        if self._workers.machine:  # whose workers wait together, while one may evaluate alone
+            if self.training and torch.is_grad_enabled():
+                self.finish_pending()
+            return False
+        arriving = self._arriving()
+        is_layerwise = bool(arriving) and len(self._buckets) > 1 and not is_compiled
+        if not is_layerwise:
+            self._mix_all(arriving)
+        return is_layerwise
 
-    def _before_forward(self) -> None:
-        "Take in what has arrived."
-        self._buffers_of_all.exchange()
-        if torch.is_grad_enabled():
-            self._prepare_gradients()
-            if self.require_backward_grad_sync and not self._gradients.with_all:
-                if self._gradients.cycle.forward():
-                    self._exchange_without_update()
-                self._is_new_turn = True
-            if self.rounds_per_step == 1:
-                self._send_late()
-        if not self._workers.machine or (self.training and torch.is_grad_enabled()):
-            self._finish_pending()  # the workers of a machine wait together, and one may evaluate alone
-        if not torch.is_grad_enabled():
-            self._begin_evaluation()
+    def finish_pending(self) -> None:
+        "Take in the messages that the next forward pass would."
+        self._mix_all(self._arriving())
 
-    def _prepare_gradients(self) -> None:
-        "Have gradients averaged, or only looked at."
-        if self._workers.size > 1:
-            if self._gradients.with_all:
-                Join.notify_join_context(self)
-            self._weights = list(self.module.parameters())
-            trained = [p for p in self._weights if p.requires_grad]
-            self._gradients.before_forward(trained, self.require_backward_grad_sync)
+    def _arriving(self) -> list[GossipBucket]:
+        "Buckets to be mixed before they are used. With awc, or where the loop changes weights, the update mixes."
+        if self._is_monitored:
+            if self._monitor.was_replaced or self._is_averaged:
+                return []
+            self._monitor.note_changes(torch.is_grad_enabled())
+        return [b for b in self._buckets if b.pending and not b.is_sent_late] if self.order == "atc" else []
 
-    def _note_clipping(self) -> None:
-        self._gradients.note_gradients()
-
-    def _share_weights(self) -> None:
-        "Give all workers the same weights and the same state of optimizers, and forget what they have exchanged."
-        for bucket in self._buckets:
-            bucket.wait()
-            bucket.pending = None
-        if self._buckets:
-            self._workers.average([p for p in self.module.parameters() if p.requires_grad])
-            self._workers.share_states(self._named_optimizers())
-        for known in (self._buckets, self._late, self._stepped, self._stepped_by):
-            known.clear()
-
-    def _named_optimizers(self) -> dict[str, Optimizer]:
-        "All optimizers that hold weights of this model, also those within others, by class and first weight."
-        names = {id(p): name for name, p in self.module.named_parameters()}
-        found = {}
-        for optimizer in optimizers_of(self.module.parameters()):
-            first = next(names[id(p)] for p in weights_of(optimizer) if id(p) in names)
-            found[f"{type(optimizer).__name__} of {first}"] = optimizer
-        return found
-
-    # what was asked for
-
-    @property
-    def _alike(self) -> dict[str, Any]:
-        "What must be the same on all workers."
-        alike = {name: getattr(self, name) for name in _ALIKE}
-        for name, p in self.module.named_parameters():
-            alike[f"the weight {name}"] = f"{tuple(p.shape)} {p.dtype}{'' if p.requires_grad else ' frozen'}"
-        return alike | {"topology": self.topology.rounds}
-
-    def _machines(self, where: list[Any], workers_per_node: int | None) -> tuple[int, ...]:  # raises UserError
-        "Workers of each machine."
-        if self._workers.size < dist.get_world_size():
-            raise UserError("between='machines' takes all processes; leave out process_group.")
-        return equal_machines(len(where), workers_per_node) if workers_per_node else count_workers(where)
-
-    # buckets
-
-    def _is_trained_by(self, optimizer: Optimizer) -> bool:
-        "Tell whether an optimizer holds weights of this model."
-        size = sum(len(group["params"]) for group in optimizer.param_groups)
-        if optimizer not in self._stepped_by and self._strangers.get(optimizer) != size:
-            trained = {id(p) for p in self.module.parameters() if p.requires_grad}
-            if any(id(p) in trained for p in weights_of(optimizer)):
-                return True
-            self._strangers[optimizer] = size
-        return optimizer in self._stepped_by
-
-    def _buckets_of(self, optimizer: Optimizer) -> list[GossipBucket]:
-        "The buckets that an optimizer steps; those of weights that are stepped for the first time are made."
-        ids = [id(p) for p in weights_of(optimizer) if p.requires_grad]
-        known, buckets = self._stepped_by.get(optimizer, (None, []))
-        if known != ids:  # a new optimizer, or one with other weights to train
-            buckets = self._divide(set(ids))
-            self._stepped_by[optimizer] = ids, buckets
-        return buckets
-
-    def _divide(self, ids: set[int]) -> list[GossipBucket]:
-        "Buckets that have these weights and no others."
-        partly = [b for b in self._buckets if 0 < sum(id(p) in ids for p in b.params) < len(b.params)]
-        if partly:
-            self._mix(partly)
-            for bucket in partly:
-                bucket.read_weights()
-                self._workers.average([bucket.flat])
-                bucket.write_weights()
-                self._buckets.remove(bucket)
-            self._stepped_by.clear()
-        known = {id(p) for bucket in self._buckets for p in bucket.params}
-        if new := [(name, p) for name, p in self.module.named_parameters() if id(p) in ids - known]:
-            self._add_buckets(new)
-        return [bucket for bucket in self._buckets if id(bucket.params[0]) in ids]
-
-    def _add_buckets(self, named: Sequence[tuple[str, Tensor]]) -> None:
-        "Make buckets for weights of one optimizer, in the order of the forward pass."
-        self._workers.check_alike("optimizer.step()", {f"the weight {name}": "stepped" for name, _ in named})
-        buckets = []
-        for channel, (run, phase) in enumerate(self._averager._plan(named)):
-            bucket = GossipBucket(run, self.device, self._averager._new_wire, [], phase, channel)
-            bucket.may_change = True
-            buckets.append(bucket)
-        self._averager.connect(buckets)
+    def _mix_all(self, buckets: Iterable[GossipBucket]) -> None:
         for bucket in buckets:
-            self._remember_weights(bucket)
+            if bucket.pending:
+                with self._workers.communication():
+                    self.mix(bucket)
 
-    def _remember_weights(self, bucket: GossipBucket) -> None:
-        "Have all workers begin to remember each other's weights, with those of the first."
-        bucket.wait()
-        bucket.pending = None
-        bucket.read_weights()
-        reference = bucket.flat.clone()
-        if not self._workers.have_same(reference):
-            self._workers.broadcast(reference)
-        bucket.flat[bucket.padding] = reference[bucket.padding]
-        self._averager.begin_exchanges(bucket, reference)
-
-    # steps
-
-    def _begin_step(self, optimizer: Optimizer) -> None:
-        "Mix in what has arrived, before an optimizer steps."
-        if self._is_averaged:
-            raise UserError(
-                "an optimizer steps inside `with model.averaged()`; a worker trains its own weights, outside of it."
-            )
-        if self._workers.machine and not self.require_backward_grad_sync:
-            raise UserError(
-                "an optimizer steps inside `no_sync()`, but the workers of a machine take the same steps; leave it "
-                "before the step, or give between='workers'."
-            )
-        self._is_corrected = False
-        self._gradients.begin_step(optimizer)
-        if self._gradients.with_all:
-            return
-        with self._workers.communication():
-            Join.notify_join_context(self)
-            self._send_late()
-            buckets = self._buckets_of(optimizer)
-            if self._was_replaced:
-                for bucket in self._buckets:
-                    self._remember_weights(bucket)
-            self._has_new_weights = self._has_new_state = False
-            self._begin_turn(buckets, self.require_backward_grad_sync)
-
-    def _end_step(self, optimizer: Optimizer) -> None:
-        "Send the new weights, after an optimizer has stepped them."
-        self._gradients.end_step(optimizer)
-        self._exchanged_for += 1
-        if self.require_backward_grad_sync and not self._gradients.with_all:
-            with self._workers.communication():
-                buckets = self._buckets_of(optimizer)
-                self._stepped = [*(() if self._is_new_turn else self._stepped), buckets]
-                self._is_new_turn = False
-                self._send(buckets)
-
-    def _exchange_without_update(self) -> None:
-        "Do what the others do in a step that this worker has left out."
-        if self._is_averaged:
-            return
-        with self._workers.communication():
-            self._send_late()
-            for buckets in self._stepped:
-                Join.notify_join_context(self)
-                self._begin_turn(buckets)
-                self._send(buckets)
-
-    # noise
-
-    def _observe(self) -> Tensor:  # the share of a gradient's squared length that the workers' mean keeps
-        "Look at new gradients."
-        if self._gradients.are_new:
-            self._noise.observe([p for p in self._weights if p.is_floating_point()])
-            self._gradients.are_new = False
-            if self._workers.rank == 0:
-                _tell_of_correction(self._workers.models)
-        return self._noise.kept
-
-    def _kept_length(self, weights: list[Tensor]) -> Tensor | float:
-        "The share of these weights' gradient's length that the workers' mean keeps; 1 if they are of another model."
-        ids = {id(p) for p in self._weights} if self._has_noise else ()
-        return self._observe().sqrt() if any(id(p) in ids for p in weights) else 1.0
-
-    def _correct(self, optimizer: Optimizer, after_step: bool) -> None:
-        "Have an optimizer remember squared gradients as short as those of the workers' mean."
-        suits = self._has_noise and remembers_squares(optimizer) and self._gradients.suit(optimizer)
-        if suits and not self._is_corrected:
-            ids = {id(p) for bucket in self._buckets for p in bucket.params}
-            self._is_corrected = remove_noise(optimizer, ids, self._observe(), after_step)
-
-    @property
-    def _has_noise(self) -> bool:
-        "True if an optimizer is to be spared the noise of one worker's gradient."
-        return self.correct_noise and self._workers.models > 1 and not self._gradients.with_all
-
-    @property
-    def _was_replaced(self) -> bool:
-        "True if what is pending belongs to weights that are gone."
-        return self._has_new_weights and not self._has_new_state
-
-    def _begin_turn(self, buckets: list[GossipBucket], is_counted: bool = True) -> None:
-        "Mix in what has arrived, at the begin of a step that the others take, too."
-        for bucket in buckets:
-            bucket.steps += is_counted
-        self._mix(buckets)
-
-    def _mix(self, buckets: list[GossipBucket]) -> None:
-        for bucket in buckets:
-            self._averager.mix(bucket)
-
-    def _send(self, buckets: list[GossipBucket]) -> None:
-        "Start the exchange of the buckets whose phase has come, at once or when the loop has changed their weights."
-        due = [bucket for bucket in buckets if self._averager.is_due(bucket)]
-        for bucket in due:
-            if bucket.is_sent_late:
-                bucket.note_weights()
-                self._late.append(bucket)
-        self._start([bucket for bucket in due if not bucket.is_sent_late])
-
-    def _send_late(self) -> None:
-        "Start the exchanges that waited for the loop to change weights."
-        if self._late:
-            for bucket in self._late:
-                bucket.is_sent_late = bucket.is_changed(is_training=True)
-            late, self._late = self._late, []
-            with self._workers.communication():
-                self._start(late)
-
-    def _start(self, due: list[GossipBucket]) -> None:
-        "Start exchanges; of several rounds, mix in all but the last at once."
-        for _ in range(self.rounds_per_step):
-            for bucket in due:
-                self._averager.mix(bucket)
-                self._averager.send(bucket)
-
-    def _finish_pending(self) -> None:
-        """With order atc, mix in what has arrived; with awc that is for the next update.
-
-        So it is where the loop has changed weights after the step: what it did to them stays, and is done again."""
-        if self._was_replaced or self._is_averaged:
-            return
-        self._note_changes(torch.is_grad_enabled())
-        if self.order == "atc" and (arrived := [b for b in self._buckets if b.pending and not b.is_sent_late]):
-            with self._workers.communication():
-                self._mix(arrived)
-
-    def _note_changes(self, is_training: bool) -> None:
-        "Look whether the loop has changed weights after the optimizer's step."
-        for bucket in self._buckets:
-            if bucket.pending and not bucket.is_sent_late:
-                bucket.is_sent_late = bucket.is_changed(is_training)
+    zero_grad = nn.Module.zero_grad  # as of any module
 
     @contextmanager
     def no_sync(self) -> Generator[None]:
@@ -439,55 +259,34 @@ class GossipDataParallel(DDPInterface):
         finally:
             self.require_backward_grad_sync = before
 
+    # noise
+
+    @property
+    def _corrects_noise(self) -> bool:
+        return self.correct_noise and self._workers.models > 1
+
+    def _observe_noise(self) -> Tensor:  # the share of a gradient's length that the workers' mean keeps
+        "Look at the gradients of a step."
+        self._noise.observe([p for p in self._weights if p.is_floating_point()])
+        return self._noise.kept.sqrt()
+
+    def _remove_noise(self, optimizer: Optimizer, after_step: bool = False) -> bool:  # whether there was any
+        "Have an optimizer remember squared gradients as short as those of the workers' mean."
+        ids = {id(p) for bucket in self._buckets for p in bucket.params}
+        return remove_noise(optimizer, ids, self._noise.kept, after_step)
+
     # the workers' mean
 
-    def _begin_evaluation(self) -> None:
-        "Have all workers evaluate their mean, if all evaluate now, as they did the time before."
-        now, before = self._gradients.passes, self._evaluated
-        if now - before <= 3 or self._gradients.with_all or self._is_averaged or not self._buckets:
-            return
-        is_cheap = sum(len(bucket.flat) for bucket in self._buckets) < _SMALL or now - before >= _SELDOM
-        if not is_cheap:
-            return
-        self._evaluated = now
-        if self._workers.do_all("evaluate", now, before, wait=self._gradients.time_to_meet):
-            self._buffers_of_all.exchange(is_due=True)
-            with self._workers.communication():
-                self._mix_and_keep(self._buckets)
-                weights = [p for p in self.module.parameters() if p.requires_grad]
-                self._workers.average([t for t in (*weights, *self.module.buffers()) if t.is_floating_point()])
-                self._latest.measure(self._workers.average)
-                for bucket in self._buckets:
-                    bucket.read_weights()
-                    bucket.note_weights()
-
-    def _mix_and_keep(self, buckets: list[GossipBucket]) -> None:
-        "Bring compressions up to date with the messages that are pending, and leave the weights as they are."
-        for bucket in buckets:
-            if bucket.pending:
-                bucket.read_weights()
-                own = bucket.flat.clone()
-                self._averager.mix(bucket)
-                bucket.flat.copy_(own)
-                bucket.write_weights()
-
-    def _meet(self, call: str) -> None:
-        "Wait for the others at a call. Who has left out the latest steps exchanges as often as they did."
-        self._send_late()
-        everyone = self._workers.meet(call, [bucket.steps for bucket in self._buckets])
-        with self._workers.communication():
-            for bucket, *steps in zip(self._buckets, *everyone):
-                while bucket.steps < max(steps):
-                    self._begin_turn([bucket])
-                    self._send([bucket])
-
     @contextmanager
-    def averaged(self) -> Generator["GossipDataParallel"]:
+    def averaged(
+        self,
+        batches: Iterable[Any] | None = None,  # this worker's, for BatchNorm, as a loader gives them
+    ) -> Generator["GossipDataParallel"]:
         """Have the mean of all workers' weights and buffers, to evaluate or to save. All workers enter together.
 
-        The mean gets statistics of BatchNorm of its own, from the latest examples of the training."""
-        self._meet("averaged()")
-        self._finish_pending()
+        The mean gets statistics of BatchNorm of its own, from `batches` or the latest examples of the training."""
+        self._monitor.meet("averaged()")
+        self.finish_pending()
         stepped = {id(p) for bucket in self._buckets for p in bucket.params}
         weights = [p for p in self.module.parameters() if p.requires_grad or id(p) in stepped]  # others are alike
         tensors = [t for t in (*weights, *self.module.buffers()) if t.is_floating_point()]
@@ -496,7 +295,7 @@ class GossipDataParallel(DDPInterface):
                 bucket.wait()  # the weights themselves may be on their way
             own = [t.clone() for t in tensors]
             self._workers.average(tensors)
-            self._latest.measure(self._workers.average)
+            self._monitor.latest_inputs.measure(self._workers.average, batches)
         self._is_averaged = True
         try:
             yield self
@@ -511,10 +310,113 @@ class GossipDataParallel(DDPInterface):
 
     def consensus_distance(self) -> float:
         "Distance of the workers to their mean, relative to its norm. All workers ask together."
-        self._meet("consensus_distance()")
-        self._finish_pending()
+        self._monitor.meet("consensus_distance()")
+        self.finish_pending()
         with self._workers.communication():
             return consensus_distance([self.module], self.process_group)
+
+    # set-up
+
+    @classmethod
+    def _for_run(
+        cls,
+        module: nn.Module,  # the same on all workers
+        world: World,  # this worker, which may be a simulated one
+        cfg: TrainConfig,  # checked already
+        options: GossipOptions,
+    ) -> Self:  # raises UserError on all workers
+        "The wrapper in a run of the study, whose loop needs no monitor."
+        self = cls.__new__(cls)
+        self._wrap(module, Workers.of(world, cfg.timeout), options)
+        self._cfg = cfg
+        places = gather((platform.node(), world.local_rank)) if options.between == "machines" else []
+        self._join_machine(self._arrange(places))
+        return self
+
+    def _wrap(self, module: nn.Module, workers: Workers, options: GossipOptions) -> None:
+        "Have a module, and no buckets yet."
+        DDPInterface.__init__(self)
+        self.module, self._workers, self._options = module, workers, options
+        self.device, self.device_ids = workers.device, None
+        self.process_group: Any = workers.process_group
+        self.require_backward_grad_sync = True  # a step taken while it is False exchanges nothing
+        self._weights = list(module.parameters())  # at the latest forward pass
+        self._buckets: list[GossipBucket] = []
+        self._layers = LayerBuckets(module)
+        self._noise = GradientNoise(workers.models)
+        self._bytes_sent, self._is_averaged = 0, False
+        self._prepare = torch.compiler.disable(type(self)._before_forward)  # never a part of a compiled forward pass
+        self._conclude = torch.compiler.disable(LoopMonitor.after_forward)
+
+    def _meet_workers(self, init_sync: bool) -> None:  # raises UserError on all workers
+        "Compare the workers of a script, and begin with the same weights."
+        module, workers, options = self.module, self._workers, self._options
+        places, machines = workers.meet("GossipDataParallel(...)", whereabouts()), None
+        try:
+            check_module(module, self.device, self.process_group, self.device_ids)
+            options.check()
+            machines = self._arrange(places)
+            self._cfg = TrainConfig(wire=options.compression, wire_rank=options.compression_rank)
+            alike = {"between": options.between} | vars(options)  # causes before what follows from them
+            alike |= {"topology": self.topology.rounds, "workers_per_node": None}
+            for name, p in module.named_parameters():
+                alike[f"the weight {name}"] = f"{tuple(p.shape)} {p.dtype}{'' if p.requires_grad else ' frozen'}"
+        except UserError as e:
+            alike = in_arguments(str(e))
+        with workers.communication():
+            workers.check_alike("GossipDataParallel(...)", alike)
+            if init_sync:
+                for tensor in (*module.parameters(), *module.buffers()):
+                    workers.broadcast(tensor)
+            self._join_machine(machines)
+
+    def _arrange(self, places: list[Any]) -> tuple[int, ...] | None:  # workers of each machine, if machines gossip
+        "Find the topology, from each worker's machine and local rank; raises UserError."
+        size, each, machines = self._workers.size, self._options.workers_per_node, None
+        if self.between == "machines":
+            if size < dist.get_world_size():
+                raise UserError("between='machines' takes all processes; leave out process_group.")
+            machines = equal_machines(size, each) if each else count_workers(places)
+        self.topology = self._options.find_topology(size, machines)
+        self._check_compression(self._options.compression)
+        return machines
+
+    def _check_compression(self, name: str) -> None:  # raises UserError
+        check_compression(name, find_wire(name), self.topology)
+
+    def _join_machine(self, machines: tuple[int, ...] | None) -> None:
+        if machines:
+            machine = self._workers.join_machine(machines)
+            self._noise = GradientNoise(len(machines))
+            for p in self.module.parameters():
+                machine.pass_on(p.detach())
+
+    def _monitor_loop(self) -> None:
+        self._monitor, self._is_monitored = LoopMonitor(self), True
+        Finalize(self, _finish_exchanges, (self._buckets,), exitpriority=0)  # when nobody uses it, or the process ends
+
+    def _plan_buckets(self, named: Sequence[tuple[str, Tensor]]) -> list[tuple[list[tuple[str, Tensor]], int]]:
+        "The parameters of each bucket, and its phase."
+        return plan_buckets(named, self.bucket_cap_mb, self.sync_every)
+
+    def _new_wire(self, pieces: list[Piece]) -> Wire:
+        return find_wire(self._cfg.wire)(pieces, self._cfg)
+
+    def _connect(self, buckets: Sequence[GossipBucket]) -> None:
+        "Open the transport of new buckets. All workers call it together."
+        channels = sum(2 if bucket.moment else 1 for bucket in buckets)
+        exchange = self._workers.open_exchange(self.topology, channels)
+        for bucket in buckets:
+            bucket.exchange = exchange
+            if self._workers.machine:
+                bucket.step_to_mean = self._workers.machine.step_to_mean
+            self._buckets.append(bucket)
+
+    def _begin_exchanges(self, bucket: GossipBucket, reference: Tensor | None = None) -> None:
+        "Begin to remember what peers have: weights that all share, by default the bucket's."
+        bucket.restart_wire(self._groups_of(self.topology, self._workers.place), reference)
+
+    _groups_of = staticmethod(Topology.groups_of)  # for which a compression keeps a state
 
     # state
 
@@ -527,13 +429,13 @@ class GossipDataParallel(DDPInterface):
         "What a worker saves beside its own model and optimizer, to go on exactly."
         if self._workers.machine:
             self._workers.meet("gossip_state_dict()")
-        self._send_late()
-        self._note_changes(is_training=False)
+        self._monitor.send_late()
+        self._monitor.note_changes(is_training=False)
         with self._workers.communication():
             saved = [[b.state_dict() for b in self._buckets if b.exchange is each] for each in self._exchanges]
         noise = self._noise.state_dict() if self.correct_noise else None
         mine = {"rank": self._workers.rank, "workers": self._workers.size, "machines": self._sizes}
-        return mine | {"buckets": saved, "noise": noise, "gradients": self._gradients.state_dict()}
+        return mine | {"buckets": saved, "noise": noise, "gradients": self._monitor.gradients.state_dict()}
 
     @property
     def _sizes(self) -> list[int] | None:
@@ -556,7 +458,7 @@ class GossipDataParallel(DDPInterface):
             raise UserError(f"the gossip state is of gossip between {before}, and this is between {now}.")
         self._workers.meet("load_gossip_state_dict()")
         self._load_noise(state.get("noise"))
-        self._gradients.load_state_dict(state.get("gradients"))
+        self._monitor.gradients.load_state_dict(state.get("gradients"))
         weights = dict(self.module.named_parameters())
         with self._workers.communication():
             for buckets in state["buckets"]:
@@ -564,7 +466,7 @@ class GossipDataParallel(DDPInterface):
                 if not weights.keys() >= set(names):
                     raise UserError("the gossip state is of a model with other weights.")
                 if not any(names[0] in bucket.names for bucket in self._buckets):
-                    self._add_buckets([(name, weights[name]) for name in names])
+                    self._monitor.add_buckets([(name, weights[name]) for name in names])
             by_names = {tuple(bucket["names"]): bucket for buckets in state["buckets"] for bucket in buckets}
             if by_names.keys() != {tuple(bucket.names) for bucket in self._buckets}:
                 raise UserError(
@@ -572,7 +474,7 @@ class GossipDataParallel(DDPInterface):
                 )
             for bucket in self._buckets:
                 bucket.load_state_dict(by_names[tuple(bucket.names)])
-        self._has_new_state = True
+        self._monitor.has_new_state = True
 
     def _load_noise(self, state: dict[str, Any] | None) -> None:
         "Go on with the correction of a saved training, or without one."
@@ -586,15 +488,13 @@ class GossipDataParallel(DDPInterface):
     def __deepcopy__(self, memo: dict[int, Any]) -> "GossipDataParallel":
         "Another model with the same settings, such as a moving average of this one."
         if not self._workers.machine:
-            self._finish_pending()
+            self.finish_pending()
         copy = type(self).__new__(type(self))
         memo[id(self)] = copy
-        DDPInterface.__init__(copy)
-        copy.module = deepcopy(self.module, memo)
-        for name in (*_ALIKE, *_COPIED):
+        copy._wrap(deepcopy(self.module, memo), self._workers, replace(self._options))
+        for name in ("device_ids", "topology", "broadcast_buffers", "_cfg"):
             setattr(copy, name, getattr(self, name))
-        copy._begin_training()
-        _watch(copy)
+        copy._monitor_loop()
         return copy.train(self.training)
 
     def __getstate__(self) -> None:
@@ -618,7 +518,7 @@ class GossipDataParallel(DDPInterface):
 
     def join_hook(self, **kwargs: Any) -> JoinHook:
         "For `join`: what a worker does that has no batch left."
-        return _WithoutBatches(self)
+        return WithoutBatches(self._monitor)
 
     @property
     def join_device(self) -> torch.device:
@@ -629,88 +529,3 @@ class GossipDataParallel(DDPInterface):
     def join_process_group(self) -> dist.ProcessGroup:
         "For `join`."
         return self.process_group
-
-
-class _WithoutBatches(JoinHook):
-    "A worker without batches goes on exchanging its weights: those of one optimizer, or of several in turn."
-
-    def __init__(self, model: GossipDataParallel) -> None:
-        self.model = model
-        self._turns = itertools.count()
-
-    def main_hook(self) -> None:
-        "What a step of the other workers asks for."
-        model = self.model
-        if model._gradients.with_all:
-            return model._gradients.average_zeros()
-        with model._workers.communication():
-            if not model._buckets:  # it never had a batch
-                model._add_buckets([(name, p) for name, p in model.module.named_parameters() if p.requires_grad])
-            stepped = model._stepped or [model._buckets]
-            buckets = stepped[next(self._turns) % len(stepped)]
-            model._begin_turn(buckets)
-            model._send(buckets)
-
-    def post_hook(self, is_last_joiner: bool) -> None:
-        "Where gradients are averaged, give all workers the weights of one that had batches to the end."
-        model = self.model
-        if model._gradients.with_all:
-            with model._workers.communication():
-                last = model._workers.meet("join()", is_last_joiner).index(True)
-                for p in model.module.parameters():
-                    model._workers.broadcast(p, last)
-
-# %% ../../nbs/distributed/39_data_parallel.ipynb #d690045b
-_ALIKE = (
-    "between",
-    "bucket_cap_mb",
-    "sync_every",
-    "order",
-    "rounds_per_step",
-    "correct_noise",
-)  # settings, on all workers
-
-
-_COPIED = ("device_ids", "device", "process_group", "topology", "broadcast_buffers", "_workers", "_cfg", "_outer")
-_SMALL, _SELDOM = 2**18, 32  # weights and backward passes: their mean costs as much as a step of DDP
-
-
-def _call(method: WeakMethod) -> None:
-    "Call the method of an object that may be gone."
-    if function := method():
-        function()
-
-
-@cache
-def _tell_of_correction(workers: int) -> None:
-    logger.info(
-        f"Adam's second moment and clip_grad_norm_ are corrected for the noise that a mean of {workers} gradients has "
-        "not, so DDP's settings fit; correct_noise=False leaves that out"
-    )
-
-
-def _weights_loaded(module: nn.Module, incompatible_keys: Any) -> None:
-    "Remember that a wrapped module was given other weights: its peers remember the old ones."
-    for model in wrapped_models.values():
-        if model.module is module:
-            model._has_new_weights = True
-
-
-def _finish_exchanges(buckets: list[GossipBucket]) -> None:
-    "Wait for the messages of the last step: a worker that ended now would hang up on peers that still listen."
-    if hasattr(sys, "last_value"):  # the process ends with an error
-        return
-    with suppress(RuntimeError):  # the peers have ended
-        for bucket in buckets:
-            if bucket.pending:
-                Pending.wait(bucket.pending)  # what a machine would pass on is of no use any more
-            if bucket.flat.is_cuda:  # `wait` was for the GPU
-                torch.cuda.synchronize(bucket.flat.device)
-
-
-def _watch(model: GossipDataParallel) -> None:
-    "Tell a model what happens to its weights."
-    watch_loops()
-    Finalize(model, _finish_exchanges, (model._buckets,), exitpriority=0)  # when nobody uses it, or the process ends
-    model.module.register_load_state_dict_post_hook(_weights_loaded)
-    wrapped_models[next(model_numbers)] = model

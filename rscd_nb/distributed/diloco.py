@@ -5,93 +5,30 @@
 # %% auto #0
 __all__ = ['DiLoCo']
 
-# %% ../../nbs/distributed/38_diloco.ipynb #aa1e8469
-import torch
-from torch import Tensor
-
-from .allreduce import ROUNDED
+# %% ../../nbs/distributed/38_diloco.ipynb #01567820
+from ..config import TrainConfig
 from ..core import UserError
-from .averager import GossipAverager
-from .bucket import GossipBucket, fill_buckets
+from .allreduce import ROUNDED
 from .gossip import Gossip
-from .topology import make_topology
-from .wire import find_wire
-
-# %% ../../nbs/distributed/38_diloco.ipynb #9a6ded92
-class DiLoCoAverager(GossipAverager):
-    "Takes a step of the outer optimizer with the mean change of all workers."
-
-    @classmethod
-    def check_format(cls, name, topology):
-        if find_wire(name).pairs_only:
-            raise UserError(f"train.wire {name} cannot carry the mean change of all workers; choose fp32, int4 or topk.")
-
-    @classmethod
-    def groups_of(cls, topology, rank):
-        return []  # no message builds on an earlier one
-
-    def _plan(self, named):
-        size_mb = sum(p.numel() for _, p in named) * 4 / 2**20
-        runs = fill_buckets(named, size_mb / self.cfg.fragments)
-        return [(run, k * self.cfg.sync_every // len(runs)) for k, run in enumerate(runs)]
-
-    def begin_exchanges(self, bucket, reference=None):
-        shared = bucket.flat if reference is None else reference
-        bucket.memory = {"shared": shared.clone()} | {name: torch.zeros_like(shared) for name in ("momentum", "left out")}
-
-    def is_due(self, bucket):
-        return self._steps(bucket) % self.cfg.sync_every == bucket.phase
-
-    def mix(self, bucket):
-        "Take the outer step, if its exchange has had its time."
-        age = (self._steps(bucket) - bucket.phase - 1) % self.cfg.sync_every + 1  # of the exchange, in steps; a step that fp16 left out counts, too
-        if not bucket.pending or age < self.cfg.overlap:
-            return
-        bucket.pending.wait()
-        change, memory, cfg = self._mean_change(bucket), bucket.memory, self.cfg
-        memory["momentum"].mul_(cfg.outer_momentum).add_(change)
-        memory["shared"].sub_(change.add_(memory["momentum"], alpha=cfg.outer_momentum), alpha=cfg.outer_lr)
-        bucket.read_weights()
-        bucket.flat.lerp_(memory["shared"], 0.5) if cfg.overlap else bucket.flat.copy_(memory["shared"])
-        bucket.write_weights()
-        bucket.pending = None
-
-    def _mean_change(self, bucket: GossipBucket) -> Tensor:
-        "The mean of the messages that have arrived."
-        messages, n = bucket.pending.messages, self._workers.models
-        if bucket.wire.sums and n > 2:
-            return messages[1].div_(n)
-        total = torch.zeros_like(bucket.flat)
-        for message in messages:
-            bucket.wire.add(total, message, 1 / n)
-        return total
-
-    def send(self, bucket):
-        "Start to exchange the change since the latest outer step, if the bucket's phase has come."
-        if not self.is_due(bucket):
-            return
-        bucket.note_weights()
-        change = bucket.wire.keeps * bucket.memory["left out"] + bucket.memory["shared"] - bucket.flat
-        message = bucket.wire.encode(change, [torch.zeros_like(change)], 0)
-        bucket.wire.add(left_out := change.clone(), message, -1.0)
-        bucket.memory["left out"] = left_out
-        bucket.pending = bucket.exchange.start(message, self.topology.peers(self._workers.place, 0), bucket.channel, bucket.wire.sums)
-        self._bytes_sent += bucket.pending.bytes
+from .local_data_parallel import DiLoCoDataParallel
+from .options import GossipOptions
+from .topology import Topology, make_topology
 
 # %% ../../nbs/distributed/38_diloco.ipynb #3552c754
-class DiLoCo(DiLoCoAverager, Gossip):
+class DiLoCo(Gossip):
     "Local training with an outer optimizer, whole or in fragments."
 
     takes = {"wire": ("fp32", "bf16", *ROUNDED, "topk"), "first_moment": ("local",), "second_moment": ("local", "global"), "order": ("awc",), "full_sync_steps": (0,), "rounds_per_step": (1,)}
     may_change = False
+    _wrapper = DiLoCoDataParallel
     remembers = 3  # the shared model, its momentum, what rounding left out
 
     @classmethod
-    def topology_of(cls, cfg, world_size, workers_per_node):
+    def topology_of(cls, cfg: TrainConfig, world_size: int, workers_per_node: int) -> Topology:
         return make_topology("complete", world_size, workers_per_node)
 
     @classmethod
-    def check(cls, cfg, world_size, workers_per_node):
+    def check(cls, cfg: TrainConfig, world_size: int, workers_per_node: int) -> None:
         super(Gossip, cls).check(cfg, world_size, workers_per_node)  # without Gossip's own: no weights are mixed
         if world_size == 1:
             raise UserError("train.strategy diloco averages over workers, but there is only one; start two or more, or choose allreduce.")
@@ -100,6 +37,11 @@ class DiLoCo(DiLoCoAverager, Gossip):
         if cfg.fragments > cfg.sync_every:
             raise UserError(f"{cfg.fragments} fragments cannot be spread over {cfg.sync_every} steps; lower train.fragments, or raise train.sync_every.")
 
-    @property
-    def _just_in_time(self):
-        return not self.cfg.overlap
+    @classmethod
+    def groups_of(cls, topology: Topology, rank: int) -> list[tuple[int, ...]]:
+        return []  # no message builds on an earlier one
+
+    def _options(self) -> GossipOptions:
+        options = super()._options()
+        options.order = "awc" if options.overlap else "atc"
+        return options

@@ -5,9 +5,10 @@
 # %% auto #0
 __all__ = ['Bucket', 'Gossip']
 
-# %% ../../nbs/distributed/37_gossip.ipynb #34dcf9a7
-from collections.abc import Iterable
-from contextlib import nullcontext
+# %% ../../nbs/distributed/37_gossip.ipynb #ac1da7c0
+from collections.abc import Sequence
+from functools import partial
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -17,17 +18,18 @@ from torch.profiler import record_function
 
 from ..config import SHARED, TrainConfig
 from ..core import UserError, is_own
-from .allreduce import ring_factor
-from .averager import GossipAverager
 from .bucket import GossipBucket, SharedMoment, check_compression
+from .collectives import average_
+from .data_parallel import GossipDataParallel
 from .exchange import Exchange, MemoryExchange
 from .gradients import GradientMean
-from .machines import check_unlike, count_machines, equal_machines, find_machines
-from .parallel import Parallel, average_
+from .machines import count_machines
+from .options import GossipOptions
+from .parallel import Parallel
+from .powersgd import ring_factor
 from .topology import Topology, make_topology
 from .wire import find_wire
-from .workers import Workers
-from .world import workers_may_change
+from .world import World, workers_may_change
 from ..models.model import empty_batch
 from ..models.optim import SharedAdam
 
@@ -51,10 +53,10 @@ class Bucket(GossipBucket):
         if isinstance(self.optimizer, SharedAdam):
             self.moment = SharedMoment(self.optimizer, self.params, channel + 1)
 
-    def state_dict(self):
+    def state_dict(self) -> dict:
         return super().state_dict() | {"optimizer": self.optimizer.state_dict(), "scheduler": self.scheduler.state_dict()}
 
-    def load_state_dict(self, state):
+    def load_state_dict(self, state: dict) -> None:
         super().load_state_dict(state)
         self.optimizer.load_state_dict(state["optimizer"])
         self.scheduler.load_state_dict(state["scheduler"])
@@ -77,89 +79,15 @@ def _in_ready_order(parallel: Parallel) -> list[tuple[str, Tensor]]:
     return [(n, named[n]) for n in shared[0]]
 
 
-def _used_by(parallel: Parallel) -> dict[nn.Module, list[Tensor]]:
-    "The parameters of each module that a forward pass calls: its own, and those of submodules that it uses without a call, as attention does."
-    model, called = parallel.model, set()
-    hooks = [module.register_forward_pre_hook(lambda module, _: called.add(module)) for module in model.modules()]
-    model.eval()
-    parallel(empty_batch(parallel.cfg, 2, parallel.world.device))
-    model.train()
-    for hook in hooks:
-        hook.remove()
-
-    def used(module: nn.Module) -> list[Tensor]:
-        return [*module.parameters(recurse=False), *(p for child in module.children() if child not in called for p in used(child))]
-
-    return {module: used(module) for module in called}
-
-# %% ../../nbs/distributed/37_gossip.ipynb #255c1b35
-class _BucketWise(Parallel):
-    "Training in which each bucket is stepped as soon as its gradients are there."
-
-    buckets: list[Bucket] = []
-    _together = False  # True if this step's update waits for all gradients
-    _after_backward = False  # True if every step's does
-
-    def _step_when_ready(self) -> None:
-        "Step the buckets, in their order, from now on."
-        self._next = 0  # the next one to be stepped
-        self._hooks = [p.register_post_accumulate_grad_hook(lambda _, bucket=bucket: self._on_gradient(bucket)) for bucket in self.buckets for p in bucket.params]
-
-    def _step_bucket(self, bucket: Bucket) -> None:
-        raise NotImplementedError
-
-    @torch.no_grad()
-    def _on_gradient(self, bucket: Bucket) -> None:
-        "Step every bucket that is complete, in the same order on all workers."
-        if self._accumulating or self._gradients.needs_all or self._together or self._after_backward:
-            return
-        bucket.missing -= 1
-        while self._next < len(self.buckets) and not self.buckets[self._next].missing:
-            self._step_bucket(self.buckets[self._next])
-            self._next += 1
-
-    @torch.no_grad()
-    def finish(self):
-        if self._gradients.apply():  # False: some worker's gradient has overflowed, and no worker takes a step
-            for bucket in self.buckets[self._next :]:  # all of them, or those with parameters that got no gradient
-                self._step_bucket(bucket)
-        else:
-            for bucket in self.buckets:
-                bucket.optimizer.zero_grad()
-                if self.cfg.sync_every > 1 and not self._together:  # else an exchange would wait for a whole period
-                    self.mix(bucket)
-                    self.send(bucket)
-        self._next = 0
-        for bucket in self.buckets:
-            bucket.scheduler.step()
-            bucket.missing = len(bucket.params)
-
-    @property
-    def lr(self):
-        return self.buckets[0].scheduler.get_last_lr()[0]
-
-    def state_dict(self):
-        buckets = [bucket.state_dict() for bucket in self.buckets]  # first, for it waits for what is pending
-        return super().state_dict() | {"buckets": buckets}
-
-    def load_state_dict(self, state):
-        super().load_state_dict(state)
-        for bucket, saved in zip(self.buckets, state["buckets"]):
-            bucket.load_state_dict(saved)
-
-    def close(self):
-        for bucket in self.buckets:
-            bucket.wait()
-        for hook in self._hooks:  # autograd holds them where Python's garbage collector does not look
-            hook.remove()
-
 # %% ../../nbs/distributed/37_gossip.ipynb #c043d7df
-class Gossip(GossipAverager, _BucketWise):
-    "Decentralized data parallelism: mix with a few peers, in the configured wire format, while the next step computes."
+class Gossip(Parallel):
+    "Gossip in a run of the study: `GossipDataParallel` with the configured optimizer."
 
     takes = {"fragments": (1,), "overlap": (0,), "between": ("workers", "machines")}
     may_change = True
     remembers = 0  # tensors of the model's size that the algorithm keeps, beside those of wire and optimizer
+    buckets: list[Bucket] = []
+    _wrapper = GossipDataParallel
     _mean: GradientMean | None = None  # of a machine's workers, if there are several
 
     @classmethod
@@ -183,7 +111,7 @@ class Gossip(GossipAverager, _BucketWise):
             return make_topology("ring", world_size)
 
     @classmethod
-    def check(cls, cfg, world_size, workers_per_node):
+    def check(cls, cfg: TrainConfig, world_size: int, workers_per_node: int) -> None:
         super().check(cfg, world_size, workers_per_node)
         if cfg.between == "machines":
             world_size, workers_per_node = count_machines(cfg, world_size), 1
@@ -202,132 +130,165 @@ class Gossip(GossipAverager, _BucketWise):
         if cfg.first_moment == "mixed" and cfg.wire in ("int2", "lowrank"):
             raise UserError(f"train.first_moment mixed takes what mixing did for what peers wanted, and train.wire {cfg.wire} errs too much for that: runs with int2 diverged; choose int4 or a longer one, or train.first_moment=local.")
 
-    def __init__(self, model, cfg, steps_per_epoch, world):
-        _BucketWise.__init__(self, model, cfg, steps_per_epoch, world)
-        workers = Workers.of(world, cfg.timeout)
-        topology = self._join_machine(workers) if cfg.between == "machines" else self._topology_now(cfg, world.size, cfg.workers_per_node or world.local_size)
-        GossipAverager.__init__(self, cfg, workers, topology)
+    @classmethod
+    def groups_of(
+        cls,
+        topology: Topology,  # of the workers
+        rank: int,  # of one, or of a machine
+    ) -> list[tuple[int, ...]]:
+        "Groups of two or more that a worker is ever in: the wire keeps a state for each."
+        return topology.groups_of(rank)
+
+    def __init__(self, model: nn.Module, cfg: TrainConfig, steps_per_epoch: int, world: World) -> None:
+        super().__init__(model, cfg, steps_per_epoch, world)
+        self.wrapped = self._wrapper._for_run(self.model, world, cfg, self._options())
+        self.wrapped._sync_steps = self.sync_steps
+        # The wrapper calls this class's methods, which a subclass may have changed.
+        vars(self.wrapped).update(mix=self.mix, update=self.update, send=self.send, _groups_of=self.groups_of)
+        self.topology, self._machine = self.wrapped.topology, self.wrapped._workers.machine
         channels = 2 if cfg.second_moment in SHARED else 1  # of a bucket
-        plan = self._plan(_in_ready_order(self))
-        self.connect([Bucket(named, self, [], phase, channels * k) for k, (named, phase) in enumerate(plan)], channels)
-        for bucket in self.buckets:
-            self.begin_exchanges(bucket)
-        self._step_when_ready()
-        if self._just_in_time:
-            self._take_in_just_in_time()
-        if workers.machine and workers.machine.group:
-            self._mean = GradientMean(self.parameters, workers.machine.group)
-        if world.rank == 0:
-            kept = sum(t.nbytes for b in self.buckets for state in b.wire_state.values() for t in state)
-            logger.debug(f"{len(self.buckets)} buckets, {len(self.buckets[0].wire_state)} groups, wire states of {kept / 2**20:.0f} MiB")
+        plan = self.wrapped._plan_buckets(_in_ready_order(self))
+        self.buckets = [Bucket(named, self, [], phase, channels * k) for k, (named, phase) in enumerate(plan)]
+        self.wrapped._connect(self.buckets)
+        self.begin_messages()
+        self._next, self._hooks = 0, self._step_in_backward()  # the next bucket to be stepped
+        if self._machine:
+            self.machines = self._machine.sizes
+            self._mean = GradientMean(self.parameters, self._machine.group) if self._machine.group else None
+            if world.rank == 0:
+                _tell_of_machines(self.machines)
 
-    def _join_machine(self, workers: Workers) -> Topology:  # of the machines; raises UserError on all workers
-        "Average gradients with the workers of this machine, and have the machines gossip."
-        cfg, world = self.cfg, self.world
-        sizes = equal_machines(world.size, cfg.workers_per_node) if cfg.workers_per_node else find_machines(world.local_rank)
-        topology = self._topology_now(cfg, len(sizes), 1)
-        check_compression(cfg.wire, find_wire(cfg.wire), topology)
-        check_unlike(sizes, topology)
-        workers.join_machine(sizes)
-        self._after_backward = True
-        if world.rank == 0:
-            logger.info(f"gossip between {len(sizes)} machines with {', '.join(map(str, sizes))} workers" if len(sizes) > 1 else "all workers are on one machine: they average gradients, and nobody gossips")
-        return topology
+    def _options(self) -> GossipOptions:
+        options = GossipOptions.from_config(self.cfg)
+        options.topology = partial(self._topology_now, self.cfg)
+        if options.between == "workers":
+            options.workers_per_node = self.cfg.workers_per_node or self.world.local_size
+        return options
 
-    @property
-    def exchange(self) -> Exchange | MemoryExchange:
-        "The transport."
-        return self.buckets[0].exchange
+    # A step
 
-    @property
-    def machines(self):
-        return self._workers.machine.sizes if self._workers.machine else ()
-
-    def weigh(self, images):
-        super().weigh(images)
-        rest = iter(images)
-        self._workers.machine.images = [sum(next(rest) for _ in range(size)) for size in self.machines]
-
-    @property
-    def step_alone(self):
-        return self._workers.models
-
-    def _forward(self, images):
+    def _forward(self, images: Tensor) -> Tensor:
         if self._mean:
             self._mean.before_forward(not self._accumulating)
-        return self.model(images)
-
-    @property
-    def _just_in_time(self) -> bool:
-        "True if messages are taken in before the next forward pass, False if in the next backward pass."
-        return self.cfg.order == "atc"
-
-    def _take_in_just_in_time(self) -> None:
-        "From now on, have each module take in the messages for the parameters that it uses before its forward pass, and before other hooks, of which `weight_norm` computes a weight."
-        bucket_of = {p: bucket for bucket in self.buckets for p in bucket.params}
-        for module, params in _used_by(self).items():
-            if mine := {bucket_of[p] for p in params if p in bucket_of}:
-                if self.machines:  # whose workers wait together, in one order
-                    mine = self.buckets
-                self._hooks.append(module.register_forward_pre_hook(lambda *_, mine=mine: self._mix_all(mine), prepend=True))
+        return self.wrapped(images)
 
     @torch.no_grad()
-    def _mix_all(self, buckets: Iterable[Bucket]) -> None:
-        with torch.autocast(self.world.device.type, enabled=False) if any(bucket.pending for bucket in buckets) else nullcontext():  # which a forward pass may have turned on
-            for bucket in buckets:
-                self.mix(bucket)
-
-    def land(self):
-        if self._just_in_time:
-            self._mix_all(self.buckets)
-
-    def _steps(self, bucket):
-        return self.steps
-
-    def update(
-        self,
-        bucket: Bucket,  # whose gradients are ready
-    ) -> None:
-        "The optimizer's step."
-        bucket.optimizer.step()
-        bucket.optimizer.zero_grad()
-
-    def another_round(self) -> None:
-        "Take in what the buckets of this step were sent, and send them once more, to the peers of the next round."
-        with record_function("step/update"):
-            for bucket in self.buckets:
-                if bucket.sent_in == self.steps:
-                    self.mix(bucket)
-                    self.send(bucket)
-
-    def _step_bucket(self, bucket: Bucket) -> None:
-        with record_function("step/update"):
-            self.mix(bucket)  # just in time, nothing is pending any more, unless no module that uses the bucket was called
-            self.update(bucket)
-            if not self._together:
-                self.send(bucket)
-
-    @property
-    def _together(self) -> bool:
-        "True while gradients are averaged over all workers."
-        return self.steps <= self.cfg.full_sync_steps
-
-    @torch.no_grad()
-    def finish(self):
+    def finish(self) -> None:
         if self._together:
             average_(self._gradients.of_all)  # simulated workers have the mean already
-            self._bytes_sent += int(ring_factor(self.world.size) * self._model_bytes)
-        super().finish()
+            self.wrapped._bytes_sent += int(ring_factor(self.world.size) * self._model_bytes)
+        kept_length = self.wrapped._observe_noise() if self._has_noise else 1.0
+        is_finite = self._gradients.apply(kept_length)  # unscale and clip
+        for bucket in self.buckets[self._next :]:
+            self._step(bucket) if is_finite else self._skip(bucket)
+        self._next = 0
+        for bucket in self.buckets:
+            bucket.scheduler.step()
+            bucket.missing = len(bucket.params)
         if self.world.mailbox is None:  # simulated workers take their rounds together
             for _ in range(self.cfg.rounds_per_step - 1):
                 self.another_round()
         if self.steps == self.cfg.full_sync_steps:
             self.begin_messages()
 
+    def _step(self, bucket: Bucket, has_gradients: bool = True) -> None:
+        "Mix, update, send."
+        with record_function("step/update"):
+            self.wrapped._begin_update([bucket], has_gradients=has_gradients)
+            if not self._together:
+                self.wrapped.send(bucket)
+
+    def _skip(self, bucket: Bucket) -> None:
+        "Leave out a step in which some worker's gradient has overflowed."
+        bucket.optimizer.zero_grad()
+        if self.cfg.sync_every > 1:  # else an exchange would wait for a whole period
+            self._step(bucket, has_gradients=False)
+        else:
+            bucket.steps += 1
+
+    def mix(
+        self,
+        bucket: Bucket,  # whose exchange may be pending
+    ) -> None:
+        "Take in the messages of the pending exchange."
+        self._wrapper.mix(self.wrapped, bucket)
+
+    def update(
+        self,
+        bucket: Bucket,  # whose gradients are ready
+    ) -> None:
+        "The optimizer's step."
+        if self._has_noise:
+            self.wrapped._remove_noise(bucket.optimizer)
+        bucket.optimizer.step()
+        bucket.optimizer.zero_grad()
+
+    def send(
+        self,
+        bucket: Bucket,  # with new weights
+    ) -> None:
+        "Start an exchange with the group of the bucket's next round, if its phase has come."
+        self._wrapper.send(self.wrapped, bucket)
+
+    def another_round(self) -> None:
+        "Take in what the buckets of this step were sent, and send them once more, to the peers of the next round."
+        with record_function("step/update"):
+            self.wrapped._another_round(self.buckets)
+
+    def land(self) -> None:
+        self.wrapped.finish_pending()
+
     def begin_messages(self) -> None:
         "Begin the wire's states from the weights of now, which all workers have."
         for bucket in self.buckets:
-            self.begin_exchanges(bucket)
+            self.wrapped._begin_exchanges(bucket)
+
+    @property
+    def _together(self) -> bool:
+        "True while gradients are averaged over all workers."
+        return self.steps <= self.cfg.full_sync_steps
+
+    @property
+    def _has_noise(self) -> bool:
+        return self.wrapped._corrects_noise and not self._together
+
+    def _step_in_backward(self) -> list[Any]:  # handles of hooks
+        "Of several buckets, have each stepped and sent while the backward pass goes on, where nothing needs them all."
+        if len(self.buckets) == 1 or self._gradients.needs_all or self._machine or self.cfg.correct_noise:
+            return []
+        hooks = [(p, partial(self._on_gradient, bucket)) for bucket in self.buckets for p in bucket.params]
+        return [p.register_post_accumulate_grad_hook(hook) for p, hook in hooks]
+
+    @torch.no_grad()
+    def _on_gradient(self, bucket: Bucket, weight: Tensor) -> None:
+        "Step every bucket that is complete, in the same order on all workers."
+        if self._accumulating or self._together:
+            return
+        bucket.missing -= 1
+        while self._next < len(self.buckets) and not self.buckets[self._next].missing:
+            self._step(self.buckets[self._next])
+            self._next += 1
+
+    # What the loop asks for
+
+    @property
+    def exchange(self) -> Exchange | MemoryExchange:
+        "The transport."
+        return self.buckets[0].exchange
+
+    def weigh(self, images: Sequence[int]) -> None:
+        super().weigh(images)
+        if self._machine:
+            firsts = self._machine.firsts
+            self._machine.images = [sum(images[first : first + size]) for first, size in zip(firsts, self.machines)]
+
+    @property
+    def step_alone(self) -> int:
+        return self.wrapped._workers.models
+
+    @property
+    def lr(self) -> float:
+        return float(self.buckets[0].scheduler.get_last_lr()[0])
 
     @property
     def phases(self) -> dict[str, int]:
@@ -335,24 +296,45 @@ class Gossip(GossipAverager, _BucketWise):
         return {name: bucket.phase for bucket in self.buckets for name in bucket.names}
 
     @property
-    def bytes_sent(self):
-        return self._bytes_sent
+    def bytes_sent(self) -> float:
+        return self.wrapped.bytes_sent
 
-    def state_dict(self):
-        machines = {"machines": list(self.machines)} if self.machines else {}
-        return super().state_dict() | {"bytes_sent": self._bytes_sent} | machines
+    def state_dict(self) -> dict:
+        buckets = [bucket.state_dict() for bucket in self.buckets]  # first, for it waits for what is pending
+        state = super().state_dict() | {"buckets": buckets, "bytes_sent": self.wrapped.bytes_sent}
+        if self.machines:
+            state["machines"] = list(self.machines)
+        if self.cfg.correct_noise:
+            state["noise"] = self.wrapped._noise.state_dict()
+        return state
 
-    def load_state_dict(self, state):
+    def load_state_dict(self, state: dict) -> None:
         if self.machines and state["machines"] != list(self.machines):  # all workers see the same
             before, now = (", ".join(map(str, sizes)) for sizes in (state["machines"], self.machines))
-            raise UserError(f"the run was trained on machines with {before} workers so far, not {now}; start as many on each as before, or train in another folder.")
+            raise UserError(
+                f"the run was trained on machines with {before} workers so far, not {now}; "
+                "start as many on each as before, or train in another folder."
+            )
         super().load_state_dict(state)
-        self._bytes_sent = state["bytes_sent"]
+        for bucket, saved in zip(self.buckets, state["buckets"]):
+            bucket.load_state_dict(saved | {"steps": self.steps})
+        self.wrapped._bytes_sent = state["bytes_sent"]
+        self.wrapped._load_noise(state.get("noise"))
 
-    def close(self):
-        super().close()
+    def close(self) -> None:
+        for bucket in self.buckets:
+            bucket.wait()
+        for hook in self._hooks:  # autograd holds them where Python's garbage collector does not look
+            hook.remove()
         self.exchange.close()
         if self._mean:
             self._mean.close()
-        if self._workers.machine:
-            self._workers.machine.close()
+        if self._machine:
+            self._machine.close()
+
+
+def _tell_of_machines(sizes: tuple[int, ...]) -> None:
+    if len(sizes) > 1:
+        logger.info(f"gossip between {len(sizes)} machines with {', '.join(map(str, sizes))} workers")
+    else:
+        logger.info("all workers are on one machine: they average gradients, and nobody gossips")

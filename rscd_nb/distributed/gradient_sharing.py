@@ -41,6 +41,8 @@ class GradientSharing:
         self.with_all = minds_noise and may_take_turns and workers.size > 1  # until more is known
         self.passes = 0  # backward passes that all workers have made
         self.cycle = Cycle()
+        self.may_end_early = False  # whether some workers may have fewer batches, as inside `join()`
+        self._is_settled = False  # one had: nothing is compared any more
         self.are_new = False  # since anybody has looked
         self.bytes_sent = 0.0  # to average those of all workers
         self.against = ""  # what speaks against gossip
@@ -57,6 +59,11 @@ class GradientSharing:
     def time_to_meet(self) -> float:  # seconds
         "Time in which the others come to the same place, for they are some steps apart at most."
         return min(max(1.0, _APART * (time.monotonic() - self._began) / self.passes), 10.0)
+
+    @property
+    def compares_next(self) -> bool:
+        "True if the workers compare their reports after the next backward pass."
+        return not self._is_settled and self.passes & (self.passes + 1) == 0
 
     def before_forward(
         self,
@@ -103,17 +110,20 @@ class GradientSharing:
             self._check.note_missing(self.passes, self._hooks.missing)
         if self.passes & (self.passes - 1) == 0:  # 1, 2, 4, 8, ...
             self._agree(self._check, params)
-            self._buffers.exchange(is_due=True)
+            self._buffers.exchange(self.passes, is_due=True)
         self._buffers.broadcast() if self.with_all else self._buffers.note()
         self._is_watching |= is_watched
         self.note_gradients()
 
     def _agree(self, check: LoopCheck, params: Sequence[Tensor]) -> None:
         "Decide with the others who averages gradients."
-        asked = self.passes if self.with_all or self.passes == 1 else self._reported
+        if self._is_settled:
+            return
+        asked = self.passes if self.with_all or self.may_end_early or self.passes == 1 else self._reported
         self._reported = self.passes
         reports = self.workers.compare(self.passes, check.report(self.passes, params), asked)
-        if not reports:
+        self._is_settled = None in reports
+        if not reports or self._is_settled:
             return
         if (apart := unlike_rates(reports)) and not self._has_told and self.workers.rank == 0:
             self._has_told = True
@@ -156,6 +166,12 @@ class GradientSharing:
         "Tell whether an optimizer's squared gradients may be corrected."
         return self._check is None or self._check.corrects(optimizer)
 
+    def end_early(self) -> None:
+        "Let the others go on without this worker's reports."
+        if not self._is_settled:
+            self._is_settled = True
+            self.workers.stop_comparing(self.passes)
+
     def average_zeros(self) -> None:
         "Take part in an average without a gradient of one's own."
         if self._mean:
@@ -163,6 +179,7 @@ class GradientSharing:
                 p.grad = None
             with self.workers.communication():
                 self._mean.average()
+                self._buffers.broadcast()
 
     def state_dict(self) -> dict[str, Any]:
         "What was decided so far."

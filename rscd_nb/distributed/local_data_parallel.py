@@ -6,19 +6,20 @@
 __all__ = []
 
 # %% ../../nbs/distributed/local_data_parallel.ipynb #5e2326a9
+from collections.abc import Sequence
 from typing import Any
 
-from torch import nn
+import torch
+from torch import Tensor, nn
 
 from ..core import UserError
+from .bucket import GossipBucket, fill_buckets
 from .data_parallel import GossipDataParallel
-from .diloco import DiLoCoAverager
+from .wire import find_wire
 
 # %% ../../nbs/distributed/local_data_parallel.ipynb #0a092824
 class DiLoCoDataParallel(GossipDataParallel):
     "A module that workers train alone for some steps; then an outer optimizer moves what they share."
-
-    _averager_type = DiLoCoAverager
 
     def __init__(
         self,
@@ -32,14 +33,65 @@ class DiLoCoDataParallel(GossipDataParallel):
         compression: str = "fp32",  # fp32, bf16, int8, int4, int2 or topk
         **options: Any,  # others of GossipDataParallel
     ) -> None:  # raises UserError on all workers
-        if fragments > sync_every or overlap >= sync_every:
-            raise UserError(
-                f"{fragments} fragments and an overlap of {overlap} steps do not fit into {sync_every} steps; "
-                "raise sync_every."
-            )
-        self._outer = {"outer_lr": outer_lr, "outer_momentum": outer_momentum}
-        self._outer |= {"fragments": fragments, "overlap": overlap}
+        self._outer_options = {"outer_lr": outer_lr, "outer_momentum": outer_momentum}
+        self._outer_options |= {"fragments": fragments, "overlap": overlap}
         exchange: dict[str, Any] = {"sync_every": sync_every, "compression": compression, "topology": "complete"}
         super().__init__(
             module, *arguments, **exchange, order="awc" if overlap else "atc", correct_noise=False, **options
         )
+
+    def _check_compression(self, name: str) -> None:  # raises UserError
+        if find_wire(name).pairs_only:
+            raise UserError(f"train.wire {name} cannot carry the mean change of all workers; choose fp32 or int4.")
+
+    def _plan_buckets(self, named: Sequence[tuple[str, Tensor]]) -> list[tuple[list[tuple[str, Tensor]], int]]:
+        size_mb = sum(p.numel() for _, p in named) * 4 / 2**20
+        runs = fill_buckets(named, size_mb / self._options.fragments)
+        return [(run, k * self.sync_every // len(runs)) for k, run in enumerate(runs)]
+
+    def _begin_exchanges(self, bucket: GossipBucket, reference: Tensor | None = None) -> None:
+        shared = bucket.flat if reference is None else reference
+        bucket.memory = {"shared": shared.clone()} | {
+            name: torch.zeros_like(shared) for name in ("momentum", "left out")
+        }
+
+    def is_due(self, bucket: GossipBucket) -> bool:
+        return bucket.steps % self.sync_every == bucket.phase
+
+    def mix(self, bucket: GossipBucket) -> None:
+        "Take the outer step, if its exchange has had its time."
+        age = (bucket.steps - bucket.phase - 1) % self.sync_every + 1  # of the exchange; steps left out count, too
+        if not bucket.pending or age < self._options.overlap:
+            return
+        bucket.pending.wait()
+        change, memory, options = self._mean_change(bucket, bucket.pending.messages), bucket.memory, self._options
+        memory["momentum"].mul_(options.outer_momentum).add_(change)
+        memory["shared"].sub_(change.add_(memory["momentum"], alpha=options.outer_momentum), alpha=options.outer_lr)
+        bucket.read_weights()
+        bucket.flat.lerp_(memory["shared"], 0.5) if options.overlap else bucket.flat.copy_(memory["shared"])
+        bucket.write_weights()
+        bucket.pending = None
+
+    def _mean_change(self, bucket: GossipBucket, messages: list[Tensor]) -> Tensor:
+        "The mean of the messages that have arrived."
+        n = self._workers.models
+        if bucket.wire.sums and n > 2:
+            return messages[1].div_(n)
+        total = torch.zeros_like(bucket.flat)
+        for message in messages:
+            bucket.wire.add(total, message, 1 / n)
+        return total
+
+    def send(self, bucket: GossipBucket) -> None:
+        "Start to exchange the change since the latest outer step, if the bucket's phase has come."
+        if not self.is_due(bucket):
+            return
+        bucket.note_weights()
+        change = bucket.wire.keeps * bucket.memory["left out"] + bucket.memory["shared"] - bucket.flat
+        message = bucket.wire.encode(change, [torch.zeros_like(change)], 0)
+        bucket.wire.add(left_out := change.clone(), message, -1.0)
+        bucket.memory["left out"] = left_out
+        bucket.pending = bucket.exchange.start(
+            message, self.topology.peers(self._workers.place, 0), bucket.channel, bucket.wire.sums
+        )
+        self._bytes_sent += bucket.pending.bytes

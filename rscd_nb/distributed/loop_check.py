@@ -27,11 +27,18 @@ _NEED_ALL = ("LBFGS", "ZeroRedundancyOptimizer")  # the gradient of all workers,
 _CORRECTED = (optim.Adam, optim.AdamW, optim.NAdam, optim.RAdam, optim.RMSprop, optim.Adagrad)
 
 
+def shares_moment(optimizer: Optimizer) -> bool:
+    "Tell whether an optimizer has peers average its second moment, as `SharedAdam` does."
+    return callable(getattr(optimizer, "shared", None))
+
+
 def fits(
     optimizer: Optimizer,  # any
 ) -> bool:
     "Tell whether an optimizer steps as one of torch's does that learn the same by gossip."
-    return unwrap(type(optimizer).step) in {unwrap(kind.step) for kind in (*_LINEAR, *_CORRECTED)}
+    return shares_moment(optimizer) or unwrap(type(optimizer).step) in {
+        unwrap(kind.step) for kind in (*_LINEAR, *_CORRECTED)
+    }
 
 # %% ../../nbs/distributed/loop_check.ipynb #c1da6473
 def optimizers_of(weights: Iterable[Tensor]) -> Iterator[Optimizer]:

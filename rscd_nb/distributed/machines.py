@@ -19,7 +19,6 @@ from torch.profiler import record_function
 
 from ..config import TrainConfig
 from ..core import UserError
-from .collectives import gather
 from .exchange import Exchange, Pending, backend_for
 from .topology import Topology
 from .world import World, message_timeout
@@ -40,13 +39,6 @@ def count_workers(places: list[tuple[str, int | None]]) -> tuple[int, ...]:  # r
                 "number the workers machine by machine, as torchrun does."
             )
     return tuple(sizes)
-
-
-def find_machines(
-    local_rank: int,  # of this worker on its machine
-) -> tuple[int, ...]:  # raises UserError on all workers
-    "Workers of each machine; all workers ask together."
-    return count_workers(gather((platform.node(), local_rank)))
 
 
 def equal_machines(
@@ -161,6 +153,12 @@ class _Relayed(Pending):
                 self.machine.pass_on(message)
 
 
+def _size(message: Tensor, group: tuple[int, ...], summed: bool) -> int:
+    "Bytes that a machine sends in an exchange."
+    others = len(group) - 1
+    return message.element_size() * (message.numel() * 2 * others // len(group) if summed else message.numel() * others)
+
+
 class MachineExchange(Exchange):
     "Transport between machines. All workers make it together."
 
@@ -183,7 +181,7 @@ class MachineExchange(Exchange):
             sent = super().start(message, group, channel, summed)
             messages, works, size = sent.messages, sent.works, sent.bytes
         else:
-            messages, works, size = self._empty(message, group, channel, summed), [], 0
+            messages, works, size = self._empty(message, group, channel, summed), [], _size(message, group, summed)
         arriving = messages[1:] if summed and len(group) > 2 else [m for k, m in enumerate(messages) if k != me]
         return _Relayed(group, messages, works, size, self.machine, arriving)
 

@@ -26,14 +26,14 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 class _Model(Protocol):
     "What a wrapped model does when it is told."
 
-    _exchanged_for: int  # steps of optimizers so far
+    exchanged_for: int  # steps of optimizers so far
 
-    def _is_trained_by(self, optimizer: Optimizer) -> bool: ...
-    def _begin_step(self, optimizer: Optimizer) -> None: ...
-    def _correct(self, optimizer: Optimizer, after_step: bool) -> None: ...
-    def _end_step(self, optimizer: Optimizer) -> None: ...
-    def _kept_length(self, weights: list[Tensor]) -> Tensor | float: ...  # the mean's share of a gradient's length
-    def _note_clipping(self) -> None: ...
+    def is_trained_by(self, optimizer: Optimizer) -> bool: ...
+    def begin_step(self, optimizer: Optimizer) -> None: ...
+    def correct(self, optimizer: Optimizer, after_step: bool) -> None: ...
+    def end_step(self, optimizer: Optimizer) -> None: ...
+    def kept_length(self, weights: list[Tensor]) -> Tensor | float: ...  # the mean's share of a gradient's length
+    def note_clipping(self) -> None: ...
 
 
 model_numbers = itertools.count()
@@ -42,7 +42,7 @@ wrapped_models: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDiction
 
 def _models_of(optimizer: Optimizer) -> list[_Model]:
     "The wrapped models whose weights an optimizer steps, in the same order on all workers."
-    return [model for _, model in sorted(wrapped_models.items()) if model._is_trained_by(optimizer)]
+    return [model for _, model in sorted(wrapped_models.items()) if model.is_trained_by(optimizer)]
 
 
 def weights_of(optimizer: Optimizer) -> Iterator[Tensor]:
@@ -82,9 +82,9 @@ def _before_step(optimizer: Optimizer, args: tuple, kwargs: dict) -> tuple[tuple
     models = _models_of(optimizer)
     waiting: list[Callable[[], None]] = []
     if not _is_within(optimizer, outer):
-        waiting += [partial(model._begin_step, optimizer) for model in models]
+        waiting += [partial(model.begin_step, optimizer) for model in models]
     if _is_torchs(step):
-        waiting += [partial(model._correct, optimizer, False) for model in models]
+        waiting += [partial(model.correct, optimizer, False) for model in models]
 
     def prepare() -> None:
         while waiting:  # a closure may be called several times a step
@@ -110,9 +110,9 @@ def _after_step(optimizer: Optimizer, args: tuple, kwargs: dict) -> None:
     within = _is_within(optimizer, outer)
     for model in _models_of(optimizer):
         if not _is_torchs(step):
-            model._correct(optimizer, after_step=True)
+            model.correct(optimizer, after_step=True)
         if not within:
-            model._end_step(optimizer)
+            model.end_step(optimizer)
 
 # %% ../../nbs/distributed/38_steps.ipynb #bfb40c7b
 class Cycle:
@@ -146,12 +146,12 @@ def _watch_scaler() -> None:
 
     @wraps(scaler_step)
     def step(self: torch.amp.GradScaler, optimizer: Optimizer, *args: Any, **kwargs: Any) -> float | None:
-        before = [(model, model._exchanged_for) for model in _models_of(optimizer)]
+        before = [(model, model.exchanged_for) for model in _models_of(optimizer)]
         result = scaler_step(self, optimizer, *args, **kwargs)
         for model, steps in before:
-            if model._exchanged_for == steps:
-                model._begin_step(optimizer)
-                model._end_step(optimizer)
+            if model.exchanged_for == steps:
+                model.begin_step(optimizer)
+                model.end_step(optimizer)
         return result
 
     torch.amp.GradScaler.step = step  # ty: ignore[invalid-assignment]
@@ -163,10 +163,10 @@ def _watch_clipping() -> None:
     def clip_as_mean(parameters: Any, max_norm: float, total_norm: Tensor, foreach: bool | None = None) -> None:
         weights = [parameters] if isinstance(parameters, Tensor) else list(parameters)
         for _, model in sorted(wrapped_models.items()):
-            total_norm = total_norm * model._kept_length(weights)
+            total_norm = total_norm * model.kept_length(weights)
         clip(weights, max_norm, total_norm, foreach)
         for model in wrapped_models.values():
-            model._note_clipping()
+            model.note_clipping()
 
     for module, name in ((clip_grad, "_clip_grads_with_norm_"), (torch.nn.utils, "clip_grads_with_norm_")):
         setattr(module, name, wraps(clip)(clip_as_mean))

@@ -134,6 +134,12 @@ class Workers:
         self._await("backward()", store, keys)
         return [json.loads(store.get(key)) for key in keys]
 
+    def stop_comparing(self, number: int) -> None:
+        "Answer None to all comparisons after so many backward passes: this worker has no batch left."
+        store: Any = dist.PrefixStore("backward", self.store)
+        keys = [f"{2**power}/{self.rank}" for power in range(number.bit_length(), 40)]
+        store.multi_set(keys, ["null"] * len(keys))
+
     def do_all(
         self,
         what: str,  # that this worker begins to do
@@ -190,6 +196,8 @@ class Workers:
             with torch.inference_mode(False), torch.no_grad(), exactly, on_device:
                 yield
         except RuntimeError as e:
+            if self.process_group is None:  # a run's own process group names the cause
+                raise
             store = self._store
             heartbeat = Heartbeat(self.world, store, self.timeout)  # never begun: it would end the user's process
             why = why_no_message(e, store, self.world, *patience(self.timeout), heartbeat)

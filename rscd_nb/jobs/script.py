@@ -98,7 +98,7 @@ class _Watch:
         for number, reference in enumerate(self.models):
             if (model := reference()) is not None:
                 self.bytes_sent[number] = _bytes_sent(model, len(ends) - 1)
-                self.averaged[number] = not (gossip := _gossip_of(model)) or gossip._gradients.with_all
+                self.averaged[number] = not (gossip := _gossip_of(model)) or gossip._monitor.gradients.with_all
         if len(ends) == self.plan.steps:
             sys.exit()
 
