@@ -136,6 +136,9 @@ website:
           - jobs/guest.ipynb
           - jobs/57_together.ipynb
           - jobs/58_run.ipynb
+          - jobs/saved_files.ipynb
+          - jobs/trial_recorder.ipynb
+          - jobs/verdict.ipynb
           - jobs/trials.ipynb
           - jobs/59_progress.ipynb
       - section: Benchmarks

@@ -258,11 +258,11 @@ def run_command(
     arguments: Annotated[Optional[list[str]], typer.Argument(help="The script's own.")] = None,
     module: Annotated[bool, typer.Option("-m", help="SCRIPT is a module, as for python -m.")] = False,
     nproc: Annotated[Optional[int], typer.Option(metavar="N", help="Workers on this machine; one for each GPU by default, without GPUs 4.", min=1)] = None,
-    ddp: Annotated[bool, typer.Option("--ddp", help="The same as --method ddp: DistributedDataParallel as it is, to compare.")] = False,
+    ddp: Annotated[bool, typer.Option("--ddp", help="Leave DistributedDataParallel as it is, to compare.")] = False,
     save_mean: Annotated[Optional[Path], typer.Option(parser=expand, metavar="FILE", help="Save the mean of all workers' models at the end: a state_dict.")] = None,
     starts_workers: Annotated[bool, typer.Option("--starts-workers", help="The script starts its workers itself, by torch.multiprocessing.")] = False,
-    compression: Annotated[Optional[str], typer.Option(metavar="FORMAT", help="How weights travel: fp32, bf16, int8, int4, int2 (the default), lowrank, or FILE.py:CLASS.")] = None,
-    compression_rank: Annotated[Optional[int], typer.Option(metavar="N", help="Of lowrank.", min=1)] = None,
+    compression: Annotated[Optional[str], typer.Option("--compression", "--wire", metavar="FORMAT", help="How weights travel: fp32, bf16, int8, int4, int2 (the default), lowrank, or FILE.py:CLASS.")] = None,
+    compression_rank: Annotated[Optional[int], typer.Option("--compression-rank", "--wire-rank", metavar="N", help="Of lowrank, and of powersgd.", min=1)] = None,
     topology: Annotated[Optional[str], typer.Option(metavar="NAME", help="Who meets whom, such as ring; by default what suits the number of workers.")] = None,
     order: Annotated[Optional[str], typer.Option(help="When peers' weights are mixed in: atc, before the next forward pass, or awc, before the next update.")] = None,
     sync_every: Annotated[Optional[int], typer.Option(metavar="N", help="Steps between two exchanges of a weight.", min=1)] = None,
@@ -272,7 +272,8 @@ def run_command(
     machines: Annotated[Optional[str], typer.Option(metavar="N", help="Machines that run it together: type the same line on each. 1:4: one to four, which may come and go.")] = None,
     meet: Annotated[Optional[str], typer.Option(metavar="NAME", help="With --machines: the one where all meet, by its name or address, as desk1 or desk1:29400. In a private network only.")] = None,
     resumes: Annotated[bool, typer.Option("--resumes", help="The script goes on from files of its own: begin it again for a machine that comes, even if it does not handle SIGTERM.")] = False,
-    method: Annotated[str, typer.Option(metavar="NAME", help="gossip; or for all workers the same model: ddp, ddp-machines (gradients are averaged inside each machine first), powersgd.")] = "gossip",
+    method: Annotated[Optional[str], typer.Option(metavar="NAME", help="With one model for all workers: ddp, ddp-machines (gradients are averaged inside each machine first), powersgd. With a model for each: gossip (the default), local-sgd, diloco, decent-dp.")] = None,
+    bucket_cap_mb: Annotated[Optional[float], typer.Option("--bucket-cap-mb", "--bucket-mb", metavar="MIB", help="Weights of a message; all by default. Several messages are taken in layer by layer.", min=0)] = None,
 ):
     """Run a training script made for DistributedDataParallel, unchanged, with gossip in its place. At the end it says what a step took and sent.
 
@@ -292,19 +293,13 @@ def run_command(
     """
     if machines:
         os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")  # read by torch's import: else it warns of each machine whose address has no name
-    from rscd_nb.jobs.run import check_script, run_script, workers_here
+    from rscd_nb.jobs.run import check_script, plan_for, run_script, workers_here
 
-    options = {"compression": compression, "compression_rank": compression_rank, "topology": topology, "order": order, "sync_every": sync_every, "rounds_per_step": rounds_per_step, "timeout": timeout}
-    gossip = {name: value for name, value in options.items() if value is not None} | ({"correct_noise": False} if uncorrected else {})
-    method = "ddp" if ddp else method
-    taken = {"gossip": gossip.keys(), "ddp": (), "ddp-machines": ("compression",), "powersgd": ("compression_rank",)}
-    if method not in taken:
-        raise UserError(f"there is no method {method}; choose among {', '.join(taken)}.")
-    if others := gossip.keys() - taken[method]:
-        name = "uncorrected" if uncorrected else min(others).replace("_", "-")
-        raise UserError(f"--{name} is for gossip; leave it out, or --{'ddp' if ddp else f'method {method}'}.")
-    if machines and method == "gossip":
-        gossip["between"] = "machines"  # inside a machine gradients are averaged
+    options = {"compression": compression, "compression_rank": compression_rank, "topology": topology, "order": order, "sync_every": sync_every, "rounds_per_step": rounds_per_step, "timeout": timeout, "bucket_cap_mb": bucket_cap_mb}
+    given = {name: value for name, value in options.items() if value is not None} | ({"correct_noise": False} if uncorrected else {})
+    if ddp and method not in (None, "ddp"):
+        raise UserError(f"--ddp and --method {method} name two methods; leave one out.")
+    plan = plan_for(method or ("ddp" if ddp else "gossip"), given, on_machines=bool(machines))
     words = [*["-m"] * module, script, *(arguments or ())]
     check_script(words)
     if starts_workers and machines:
@@ -312,10 +307,9 @@ def run_command(
     from rscd_nb.jobs.meet import check_script_together, errand_of_script
     from rscd_nb.jobs.together import together
 
-    how = {"gossip": gossip} if method == "gossip" else {"ddp_method": method, "ddp_options": gossip}
-    start = lambda cluster: run_script(words, nproc or workers_here(), save_mean=save_mean or "", starts_workers=starts_workers, cluster=cluster, **how)
-    errand = lambda: errand_of_script(words, machines, nproc or workers_here(), {"--method": method, **gossip})
-    for line in together(start, machines, meet, errand, partial(check_script_together, gossip), timeout=timeout or 600, resumes=resumes):
+    start = lambda cluster: run_script(words, nproc or workers_here(), plan.gossip, save_mean or "", starts_workers, cluster, method or "", plan.ddp_options)
+    errand = lambda: errand_of_script(words, machines, nproc or workers_here(), {"--method": plan.name, **given})
+    for line in together(start, machines, meet, errand, partial(check_script_together, plan.gossip or {}), timeout=timeout or 600, resumes=resumes):
         print(f"rscd run: {line}")
 
 # %% ../nbs/80_cli.ipynb #1bbe5234
@@ -324,53 +318,29 @@ def compare_command(
     script: Annotated[str, typer.Argument(help="A training script made for DistributedDataParallel; with -m a module.")],
     arguments: Annotated[Optional[list[str]], typer.Argument(help="The script's own.")] = None,
     module: Annotated[bool, typer.Option("-m", help="SCRIPT is a module, as for python -m.")] = False,
-    steps: Annotated[int, typer.Option(metavar="N", help="Steps with each method.", min=20)] = 200,
-    methods: Annotated[Optional[str], typer.Option(metavar="NAMES", help="Those of rscd run --method, separated by commas; all by default.")] = None,
+    duration: Annotated[str, typer.Option("--for", metavar="TIME", help="Training with each method, such as 90s, 30m or 2h. A longer one tells the cost in quality, too.")] = "2m",
+    methods: Annotated[Optional[str], typer.Option(metavar="NAMES", help="Those of rscd run --method, separated by commas; by default all that can win.")] = None,
     nproc: Annotated[Optional[int], typer.Option(metavar="N", help="Workers on this machine; one for each GPU by default, without GPUs 4.", min=1)] = None,
     machines: Annotated[Optional[str], typer.Option(metavar="N", help="Machines that run it together: type the same line on each.")] = None,
     meet: Annotated[Optional[str], typer.Option(metavar="NAME", help="With --machines: the one where all meet, by its name or address. In a private network only.")] = None,
-    out: Annotated[Path, typer.Option(parser=expand, help="Folder for the picture.")] = Path("runs/compare"),
+    out: Annotated[Path, typer.Option(parser=expand, help="Folder for the picture, the measurements, and what the script prints and saves.")] = Path("runs/compare"),
+    anew: Annotated[bool, typer.Option("--anew", help="Forget what the same command has measured before.")] = False,
 ):
-    """Train some steps with each method in turn, and say which one suits a script on these machines.
+    """Train with each method in turn, and say which one suits a script on these machines.
 
-    The loss is what the script calls backward() on. It ends with a table, a picture of the loss by time, and the command to type. Ctrl-C ends it with what is known.
+    The loss is what the script calls backward() on. It ends with a table, a picture of the loss by time, and the command to type. Ctrl-C ends it with what is known; the same command goes on.
 
     Examples:
 
     rscd compare --nproc 4 train.py --lr 0.1
 
-    rscd compare --steps 2000 --machines 2 --meet desk1 train.py
+    rscd compare --for 30m --machines 2 --meet desk1 train.py
     """
-    from rscd_nb.jobs.launch import Interrupted
-    from rscd_nb.jobs.meet import errand_of_script
-    from rscd_nb.jobs.run import check_script, measure_script, workers_here
-    from rscd_nb.jobs.together import together
-    from rscd_nb.jobs.trials import LABELS, advice, draw_trials, run_trials, table_of
+    os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")  # as in `run_command`
+    from rscd_nb.jobs.trials import Comparison, parse_duration
 
-    chosen = methods.split(",") if methods else [name for name in LABELS if machines or name != "ddp-machines"]
-    if unknown := set(chosen) - set(LABELS):
-        raise UserError(f"there is no method {min(unknown)}; choose among {', '.join(LABELS)}.")
-    words, workers = [*["-m"] * module, script, *(arguments or ())], nproc or workers_here()
-    check_script(words)
-
-    def run(plan):
-        how = {"--method": "gossip" if plan.gossip is not None else plan.ddp_method, "--steps": steps}
-        print(f"rscd compare: {steps} steps with {how['--method']}", flush=True)
-        return together(lambda cluster: measure_script(words, workers, plan, cluster), machines, meet, lambda: errand_of_script(words, machines, workers, how))
-
-    trials = []
-    try:
-        for trial in run_trials(chosen, steps, run, on_machines=bool(machines)):
-            trials.append(trial)
-    except Interrupted:
-        if not trials:
-            raise
-    print(f"\n{table_of(trials)}\n")
-    draw_trials(trials, out / "loss.png")
-    options = ["--nproc", str(nproc)] * bool(nproc) + ["--machines", machines or "", "--meet", meet or ""] * bool(machines)
-    for line in advice(trials, [*options, *words]):
-        print(f"rscd compare: {line}")
-    print(f"rscd compare: the loss by time is in {out / 'loss.png'}")
+    words = [*["-m"] * module, script, *(arguments or ())]
+    Comparison(words, parse_duration(duration), out, nproc, machines, meet, (methods or "").replace(",", " ").split()).run(anew)
 
 # %% ../nbs/80_cli.ipynb #4a776ac0
 @app.command("sweep")

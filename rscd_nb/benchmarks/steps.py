@@ -81,7 +81,7 @@ class ByMachines(Alone):
 
     def __init__(self, model: nn.Module, cfg: TrainConfig, steps_per_epoch: int, world: World) -> None:
         super().__init__(model, cfg, steps_per_epoch, world)
-        self._forward = parallelize(self.model, "ddp-machines", gradient_as_bucket_view=True)
+        self._forward = parallelize(self.model, "ddp-machines", gradient_as_bucket_view=True, broadcast_buffers=False)
 
 
 _MAKERS = {  # what is no strategy of a run

@@ -8,8 +8,9 @@ __all__ = []
 # %% ../../nbs/distributed/38_ddp_interface.ipynb #62cd04bb
 import sys
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import cache, wraps
+from types import FunctionType
 from typing import Any
 
 import torch
@@ -21,7 +22,20 @@ from torch.nn.parallel import DistributedDataParallel
 from ..core import UserError
 
 # %% ../../nbs/distributed/38_ddp_interface.ipynb #008426ad
-_make, _get_state = DistributedDataParallel.__init__, DistributedDataParallel.__getstate__  # `rscd run` replaces both
+class TorchDDP(DistributedDataParallel):
+    "torch's own DistributedDataParallel, also where `rscd run` has replaced that one's methods."
+
+    __deepcopy__ = None
+
+    def averaged(self, batches: Any = None) -> AbstractContextManager:
+        "As `GossipDataParallel.averaged`, with nothing to do: all workers have the same weights."
+        return nullcontext(self)
+
+
+for _name, _member in vars(DistributedDataParallel).items():
+    if isinstance(_member, (FunctionType, property)):
+        setattr(TorchDDP, _name, _member)
+_make, _get_state = TorchDDP.__init__, TorchDDP.__getstate__
 
 
 def torchs_own(

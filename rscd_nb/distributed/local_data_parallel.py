@@ -56,7 +56,7 @@ class DiLoCoDataParallel(GossipDataParallel):
         }
 
     def is_due(self, bucket: GossipBucket) -> bool:
-        return bucket.steps % self.sync_every == bucket.phase
+        return self._workers.models > 1 and bucket.steps % self.sync_every == bucket.phase
 
     def mix(self, bucket: GossipBucket) -> None:
         "Take the outer step, if its exchange has had its time."

@@ -44,6 +44,7 @@ class Workers:
         Workers._count[process_group.group_name] += 1
         self._number, self._meetings = Workers._count[process_group.group_name], 0
 
+    seconds_in_vain = 0.0  # in which this process has waited for others that do not evaluate
     _count: Counter[str] = Counter()  # of these objects by process group, the same in all its processes
 
     @classmethod
@@ -155,6 +156,7 @@ class Workers:
         everyone, end = [f"{now}/{rank}" for rank in range(self.size)], time.monotonic() + wait
         while not (are_here := store.check(everyone)) and time.monotonic() < end:
             time.sleep(0.001)
+        Workers.seconds_in_vain += 0 if are_here else wait
         return store.compare_set(f"{now}/together", "", "yes" if are_here else "no") == b"yes"
 
     def _await(self, call: str, store: dist.Store, keys: list[str]) -> None:  # a key for each worker

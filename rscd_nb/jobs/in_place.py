@@ -10,15 +10,19 @@ import inspect
 import os
 import sys
 from collections.abc import Callable, Generator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from copy import deepcopy
+from functools import wraps
 from typing import Any
 
 from torch import nn
+from torch.distributed.algorithms.ddp_comm_hooks.debugging_hooks import noop_hook
 from torch.distributed.algorithms.join import Join
 from torch.nn.parallel import DistributedDataParallel
 
+import rscd_nb
 from ..distributed.ddp_interface import picklable, take_attributes, torchs_own
+from ..distributed.ddp_methods import ddp_arguments, parallelize, use_method
 
 # %% ../../nbs/jobs/56_in_place.ipynb #45da8a2f
 def say(
@@ -58,13 +62,11 @@ class _Methods:
     _gossip_options: dict[str, Any]  # for all models
 
     def __init__(self, module: nn.Module, *args: Any, **kwargs: Any) -> None:
-        from rscd_nb.distributed.data_parallel import GossipDataParallel
-
         given = _ARGUMENTS.bind(self, module, *args, **kwargs).arguments
         nn.Module.__init__(self)  # ty: ignore[invalid-argument-type]
         self.module = module
         _tell_of_layers(module)
-        self.__dict__["_gossip"] = GossipDataParallel(module, **_gossip_arguments(given), **self._gossip_options)
+        self.__dict__["_gossip"] = parallelize(module, **_gossip_arguments(given), **self._gossip_options)
         self.output_device = given.get("output_device")
         take_attributes(self, torchs_own(module, self._gossip.process_group))  # ty: ignore[invalid-argument-type]
 
@@ -133,7 +135,7 @@ _SHARED += ("join_device", "join_process_group")
 
 
 def gossip_in_place(
-    **options: Any,  # of `GossipDataParallel`
+    **options: Any,  # of `GossipDataParallel`; `method`, as for `parallelize`
 ) -> None:
     "Have every DistributedDataParallel of this process gossip, from now on."
     methods = {name: value for name, value in vars(_Methods).items() if name not in ("__dict__", "__weakref__")}
@@ -142,3 +144,55 @@ def gossip_in_place(
     for name, value in methods.items():
         if name not in ("__module__", "__doc__", "__annotations__"):
             setattr(DistributedDataParallel, name, value)
+
+# %% ../../nbs/jobs/56_in_place.ipynb #79df345c
+def average_in_place(
+    method: str,  # one without a wrapper; "none": nothing is sent, to time computing alone
+    **options: Any,  # see `use_method`
+) -> None:
+    "Have every DistributedDataParallel of this process average gradients by a method, from now on."
+    make = DistributedDataParallel.__init__
+
+    @wraps(make)
+    def make_and_use(self: DistributedDataParallel, *args: Any, **kwargs: Any) -> None:
+        make(self, *args, **kwargs | ddp_arguments(method))
+        use_method(self, method, **options)
+        if method == "none":
+            self.register_comm_hook(None, noop_hook)
+            vars(self)["will_sync_module_buffers"] = lambda: False
+        vars(self)["register_comm_hook"] = _ignore_hook
+
+    DistributedDataParallel.__init__ = make_and_use  # ty: ignore[invalid-assignment]
+
+
+def _ignore_hook(state: object, hook: Callable) -> None:
+    say("the script's communication hook has no effect, for --method has one.")
+
+
+class _Overruled(DistributedDataParallel):
+    "DDP, or whatever has taken its place, with the arguments and methods of `GossipDataParallel`."
+
+    def __init__(self, module: nn.Module, *args: Any, **kwargs: Any) -> None:
+        super().__init__(module, *args, **{name: kwargs[name] for name in kwargs.keys() & _ARGUMENTS.parameters.keys()})
+        if gossip := vars(self).get("_gossip"):
+            names = ("averaged", "consensus_distance", "gossip_state_dict", "load_gossip_state_dict")
+            vars(self).update({name: getattr(gossip, name) for name in names})
+
+    def averaged(self, batches: Any = None) -> AbstractContextManager:
+        return nullcontext(self)
+
+    def consensus_distance(self) -> float:
+        return 0.0
+
+    def gossip_state_dict(self) -> dict[str, Any]:
+        return {}
+
+    def load_gossip_state_dict(self, state: dict[str, Any]) -> None:
+        "Nothing: DDP remembers nothing of peers."
+
+
+def overrule_script(method: str) -> None:
+    "Have the command line's method count where a script has chosen another."
+    vars(rscd_nb)["parallelize"] = lambda model, method="", **options: _Overruled(model, **options)
+    if method != "gossip":
+        vars(rscd_nb)["GossipDataParallel"] = _Overruled

@@ -29,15 +29,18 @@ import torch
 import torch.distributed as dist
 import torch.multiprocessing
 from loguru import logger
-from torch import Tensor
 from torch.distributed.elastic.multiprocessing.errors import get_error_handler
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from ..core import UserError, die_with_parent, replacing, write_atomic
+from ..core import UserError, die_with_parent, read_json, replacing, write_atomic
+from ..distributed.collectives import gather
+from ..distributed.data_parallel import GossipDataParallel
+from ..distributed.ddp_interface import TorchDDP
 from ..distributed.world import PeerLost
-from .in_place import gossip_in_place
+from .in_place import average_in_place, gossip_in_place, overrule_script
+from .trial_recorder import TrialRecorder, measure_line
 from ..training.pace import Pace
 
 # %% ../../nbs/jobs/57_script.ipynb #e47614b7
@@ -58,9 +61,15 @@ class Plan:
     gossip: dict[str, Any] | None = None  # options of GossipDataParallel; None: DDP stays
     save_mean: str = ""  # file for the mean of all workers' models; empty: none
     starts_workers: bool = False  # whether the script does so itself
-    ddp_method: str = "ddp"  # by which it then averages gradients
-    ddp_options: dict[str, Any] = field(default_factory=dict)  # of that method
-    steps: int = 0  # after which workers end; 0: at the script's end
+    method: str = ""  # as --method names it; empty: gossip or DDP, by `gossip`
+    ddp_options: dict[str, Any] = field(default_factory=dict)  # of a method without gossip
+    trial: str = ""  # folder of a trial of `rscd compare`; empty: the script runs to its end
+    seconds: float = 0.0  # of the trial
+
+    @property
+    def name(self) -> str:
+        "Of the method."
+        return self.method or ("ddp" if self.gossip is None else "gossip")
 
 
 @dataclass
@@ -72,9 +81,10 @@ class _Watch:
     bytes_sent: dict[int, float] = field(default_factory=dict)  # by model, before the last step
     averaged: dict[int, bool] = field(default_factory=dict)  # by model: whether workers average its gradients
     ends: dict[int, array] = field(default_factory=dict)  # of steps, by optimizer
-    own: int = 0  # models that the script itself put in a GossipDataParallel
+    own: int = 0  # models that the script itself has chosen a method for
     is_making: bool = False  # a model at this moment
-    losses: list[tuple[int, Tensor]] = field(default_factory=list)  # step and value, where steps are limited
+    facts: dict[str, Any] = field(default_factory=dict)  # of the models, which may be gone in the end
+    recorder: TrialRecorder | None = None
     pace: Pace = field(default_factory=Pace)
     is_done: bool = False
 
@@ -86,7 +96,11 @@ class _Watch:
         if not self.models:
             Finalize(self, self.finish_process, exitpriority=100)  # before gossip ends
         self.models.append((lambda: model) if self.plan.save_mean else weakref.ref(model))
-        self.own += _gossip_of(model) is model
+        self.own += isinstance(model, (GossipDataParallel, TorchDDP))
+        self.facts.setdefault("shapes", []).extend(list(p.shape) for p in model.parameters() if p.requires_grad)
+        self.facts["period"] = getattr(_gossip_of(model), "sync_every", 1)
+        if self.recorder:
+            self.recorder.device = next(model.parameters()).device
         self.is_done = False
 
     def stepped(self, optimizer: Optimizer, args: tuple, kwargs: dict) -> None:
@@ -97,10 +111,13 @@ class _Watch:
             self.pace.step(on_gpu=torch.cuda.is_initialized())
         for number, reference in enumerate(self.models):
             if (model := reference()) is not None:
-                self.bytes_sent[number] = _bytes_sent(model, len(ends) - 1)
+                self.bytes_sent[number] = _bytes_sent(model, self.steps() - 1)
                 self.averaged[number] = not (gossip := _gossip_of(model)) or gossip._monitor.gradients.with_all
-        if len(ends) == self.plan.steps:
-            sys.exit()
+                self.facts["method"] = vars(gossip or model).get("method", "gossip" if gossip else self.plan.name)
+
+    def steps(self) -> int:
+        "Of the optimizer that has taken most."
+        return max(map(len, self.ends.values()), default=0)
 
     def finish(self) -> None:
         "Write down what was measured, and save the mean. All workers end together."
@@ -109,20 +126,24 @@ class _Watch:
         self.is_done = True
         ends = max(self.ends.values(), key=len, default=array("d"))
         sent = sum(self.bytes_sent.values()) / max(1, len(ends) - 1)
-        note = {
+        period = self.facts.get("period", 1)  # a step that exchanges is no pause
+        period = period if len(ends) > period else 1
+        seconds = seconds_a_step(ends[::period])
+        note = self.facts | {
             "models": len(self.models),
             "own": self.own,
             "steps": len(ends),
-            "seconds": seconds_a_step(ends),
+            "seconds": seconds and seconds / period,
             "bytes": sent,
+            "has_cable": _local_ranks() is not None,
             "averaged": all(self.averaged.values()),
-            "ends": [end - ends[0] for end in ends] if self.plan.steps else [],
-            "losses": [[step, loss.item()] for step, loss in self.losses],
         }
-        if self.plan.steps and dist.is_initialized():  # all machines are to come to the same answer
-            everyone: list[Any] = [None] * dist.get_world_size()
-            dist.all_gather_object(everyone, note)
-            note["everyone"] = everyone
+        if self.recorder and self.recorder.device is not None and dist.is_initialized():
+            note |= self.recorder.curve()
+            if self.plan.method == "none" and dist.get_world_size() > 1:
+                note |= measure_line(self.recorder.device)
+                note["earlier"] = read_json(Path(self.plan.trial, "earlier.json")) if dist.get_rank() == 0 else None
+            note = note | {"everyone": gather(note)}  # all machines are to come to the same answer
         write_atomic(Path(self.plan.notes, f"{os.getpid()}.json"), json.dumps(note))
         if self.plan.save_mean and self.models and dist.is_initialized():
             _save_mean([reference() for reference in self.models], self.plan.save_mean)
@@ -136,15 +157,30 @@ class _Watch:
 # %% ../../nbs/jobs/57_script.ipynb #3354d11f
 def _gossip_of(model: Any) -> Any:
     "The GossipDataParallel of a model, or None for one of DDP."
-    return getattr(model, "_gossip", model if hasattr(model, "gossip_state_dict") else None)
+    return getattr(model, "_gossip", model if isinstance(model, GossipDataParallel) else None)
+
+
+def _local_ranks() -> range | None:  # None: there is no other machine
+    "The workers of this machine."
+    names = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE")
+    rank, size, local_rank, local_size = (int(os.environ.get(name, 0)) for name in names)
+    return range(rank - local_rank, rank - local_rank + local_size) if 0 < local_size < size else None
+
+
+def _senders(rounds: Sequence[Sequence[tuple[int, ...]]], here: range) -> float:
+    "Workers of a machine that send to another one, in the mean over a topology's rounds. A group is a ring."
+    links = [link for groups in rounds for group in groups for link in zip(group, (*group[1:], group[0]))]
+    return sum(sender in here and receiver not in here for sender, receiver in links) / len(rounds)
 
 
 def _bytes_sent(
     model: Any,  # DistributedDataParallel
     steps: int,  # with DDP
 ) -> float:
-    "Bytes that this worker has sent for a model so far."
+    "Bytes that have left this machine for a model so far; without other machines, this worker."
     if gossip := _gossip_of(model):
+        if gossip.between == "workers" and not gossip._monitor.gradients.with_all and (here := _local_ranks()):
+            return gossip.bytes_sent * _senders(gossip.topology.rounds, here)
         return gossip.bytes_sent
     if by_method := getattr(model, "bytes_a_step", 0):
         return steps * by_method
@@ -190,19 +226,6 @@ def _tell_at_the_end() -> None:
     dist.destroy_process_group.__code__ = instead.__code__
 
 
-def _note_losses(watch: _Watch) -> None:
-    "Remember what `backward()` is called on."
-    backward = Tensor.backward
-
-    @wraps(backward)
-    def note_and_pass(loss: Tensor, *args: Any, **kwargs: Any) -> None:
-        if loss.numel() == 1:
-            watch.losses.append((max(map(len, watch.ends.values()), default=0), loss.detach().clone()))
-        backward(loss, *args, **kwargs)
-
-    Tensor.backward = note_and_pass  # ty: ignore[invalid-assignment]
-
-
 def _refuse_more_workers() -> None:
     "Have a script that starts workers itself say so, before there are n times n."
 
@@ -240,18 +263,16 @@ def _watch_models(plan: Plan) -> _Watch:
         return settings["rscd"]
     watch = settings["rscd"] = _Watch(plan)
     if plan.gossip is not None:
-        gossip_in_place(**plan.gossip)
-    elif plan.ddp_method != "ddp":
-        from rscd_nb.distributed.ddp_methods import average_in_place
-
-        average_in_place(plan.ddp_method, **plan.ddp_options)
-    from rscd_nb.distributed.data_parallel import GossipDataParallel
-
-    for kind in (DistributedDataParallel, GossipDataParallel):
+        gossip_in_place(method=plan.name, **plan.gossip)
+    elif plan.name != "ddp":
+        average_in_place(plan.name, **plan.ddp_options)
+    if plan.method:
+        overrule_script(plan.method)
+    for kind in (DistributedDataParallel, GossipDataParallel, TorchDDP):
         _tell_of(kind, watch)
     register_optimizer_step_post_hook(watch.stepped)
-    if plan.steps:
-        _note_losses(watch)
+    if plan.trial:
+        watch.recorder = TrialRecorder(plan.seconds, Path(plan.trial), watch.steps, watch.finish)
     _tell_at_the_end()
     if not plan.starts_workers:
         _refuse_more_workers()
