@@ -56,7 +56,8 @@ def draw_answer(
 # %% ../../nbs/analysis/77_advice.ipynb #2ef118a4
 _PASTED = (
     "strategy between topology wire wire_rank sync_every order rounds_per_step full_sync_steps bucket_mb fragments "
-    "overlap outer_lr outer_momentum optimizer second_moment first_moment fix_bn logit_adjustment norm sync_epochs lr"
+    "overlap outer_lr outer_momentum optimizer second_moment first_moment fix_bn logit_adjustment norm sync_epochs lr "
+    "correct_noise"
 )
 
 

@@ -21,6 +21,7 @@ from torch.utils._pytree import tree_leaves
 from ..config import TrainConfig
 from ..core import UserError
 from .exchange import Exchange, MemoryExchange, Pending
+from .gradients import storage_uses
 from .topology import Topology
 from .wire import Bf16, Piece, Wire, group_seed, lay_out
 
@@ -30,14 +31,9 @@ def _dense_stride(p: Tensor) -> tuple[int, ...]:
     return torch.empty_like(p, device="meta").stride()
 
 
-def _uses(tensor: Tensor) -> int:
-    "How many hold the memory of a tensor, as torch counts them."
-    return torch._C._storage_Use_Count(tensor.untyped_storage()._cdata)
-
-
 def _is_shared(p: Tensor) -> bool:
     "Tell whether somebody else holds the memory of a parameter."
-    return p.is_shared() or _uses(p) > _uses(torch.nn.Parameter(torch.empty(1)))
+    return p.is_shared() or storage_uses(p) > storage_uses(torch.nn.Parameter(torch.empty(1)))
 
 
 class FlatParameters:

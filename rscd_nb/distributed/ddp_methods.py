@@ -102,7 +102,7 @@ METHODS = {
     "diloco": Method("DiLoCo", _RARELY, DiLoCoDataParallel, {"sync_every": 16, "compression": "int4"}),
     "decent-dp": Method("decent-dp's rule", ("topology", "timeout"), GossipDataParallel, _AS_DECENT_DP),
 }
-POWERSGD_RANK = 4
+POWERSGD_RANK = 8  # lower ones lost accuracy in the study
 
 
 def find_method(name: str) -> Method:  # raises UserError

@@ -18,7 +18,14 @@ from .topology import Topology, make_topology
 class DiLoCo(Gossip):
     "Local training with an outer optimizer, whole or in fragments."
 
-    takes = {"wire": ("fp32", "bf16", *ROUNDED, "topk"), "first_moment": ("local",), "second_moment": ("local", "global"), "order": ("awc",), "full_sync_steps": (0,), "rounds_per_step": (1,)}
+    takes = {
+        "wire": ("fp32", "bf16", *ROUNDED, "topk"),
+        "first_moment": ("local",),
+        "second_moment": ("local", "global"),
+        "order": ("awc",),
+        "full_sync_steps": (0,),
+        "rounds_per_step": (1,),
+    }
     may_change = False
     _wrapper = DiLoCoDataParallel
     remembers = 3  # the shared model, its momentum, what rounding left out
@@ -31,11 +38,20 @@ class DiLoCo(Gossip):
     def check(cls, cfg: TrainConfig, world_size: int, workers_per_node: int) -> None:
         super(Gossip, cls).check(cfg, world_size, workers_per_node)  # without Gossip's own: no weights are mixed
         if world_size == 1:
-            raise UserError("train.strategy diloco averages over workers, but there is only one; start two or more, or choose allreduce.")
+            raise UserError(
+                "train.strategy diloco averages over workers, but there is only one; start two or more, or choose "
+                "allreduce."
+            )
         if cfg.overlap >= cfg.sync_every:
-            raise UserError(f"train.overlap {cfg.overlap} reaches the next exchange; make it less than train.sync_every, which is {cfg.sync_every}.")
+            raise UserError(
+                f"train.overlap {cfg.overlap} reaches the next exchange; make it less than train.sync_every, which is "
+                f"{cfg.sync_every}."
+            )
         if cfg.fragments > cfg.sync_every:
-            raise UserError(f"{cfg.fragments} fragments cannot be spread over {cfg.sync_every} steps; lower train.fragments, or raise train.sync_every.")
+            raise UserError(
+                f"{cfg.fragments} fragments cannot be spread over {cfg.sync_every} steps; lower train.fragments, or "
+                "raise train.sync_every."
+            )
 
     @classmethod
     def groups_of(cls, topology: Topology, rank: int) -> list[tuple[int, ...]]:

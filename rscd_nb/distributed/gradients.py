@@ -18,13 +18,18 @@ from torch.autograd import Variable
 
 from ..core import UserError
 
+# %% ../../nbs/distributed/36_gradients.ipynb #40ac900c
+def storage_uses(tensor: Tensor) -> int:
+    "Holders of a tensor's memory. Versions of torch count differently: compare it with a new tensor's."
+    return torch._C._storage_Use_Count(tensor.untyped_storage()._cdata)
+
 # %% ../../nbs/distributed/36_gradients.ipynb #0a7df7b6
 _BUCKET_MB = 25  # as in DDP
 
 
 def _is_free(memory: Tensor) -> bool:
     "Tell whether no other tensor lies in the same memory."
-    return torch._C._storage_Use_Count(memory.untyped_storage()._cdata) == 2  # the tensor, and what asks
+    return storage_uses(memory) == storage_uses(torch.empty(1))
 
 
 @dataclass

@@ -157,11 +157,11 @@ class LoopMonitor:
         "Wait for the others at a call. Who has left out the latest steps exchanges as often as they did."
         self.send_late()
         everyone = self._workers.meet(call, [bucket.steps for bucket in self._buckets])
+        most = [max(steps) for steps in zip(*everyone)]
         with self._workers.communication():
-            for bucket, *steps in zip(self._buckets, *everyone):
-                while bucket.steps < max(steps):
-                    self.model._begin_update([bucket], has_gradients=False)
-                    self._send([bucket])
+            while behind := [bucket for bucket, steps in zip(self._buckets, most) if bucket.steps < steps]:
+                self.model._begin_update(behind, has_gradients=False)  # step by step, as the others sent them
+                self.model._exchange(behind)
 
     # forward passes
 
