@@ -8,7 +8,9 @@ __all__ = ['BUCKET_MB', 'FIRST_MB', 'ROUNDED', 'rounded_bytes', 'allreduce_bytes
 # %% ../../nbs/distributed/34_allreduce.ipynb #2c742077
 import math
 import warnings
+from collections.abc import Sequence
 from contextlib import nullcontext
+from typing import cast
 
 import torch
 import torch.distributed as dist
@@ -18,14 +20,16 @@ from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDSt
 
 from ..config import SHARED, TrainConfig
 from ..core import UserError
-from ..models.model import empty_batch
 from .parallel import Parallel, average_
 from .powersgd import powersgd_bytes as powersgd_bytes
 from .powersgd import powersgd_hook
 from .powersgd import ring_factor as ring_factor
-from .wire import BLOCK, WIRES, Quantized, in_memory_order, lay_out
+from .wire import BLOCK, WIRES, Quantized, Wire, in_memory_order, lay_out
+from .world import World
+from ..models.model import empty_batch
 
-BUCKET_MB, FIRST_MB = 25, 1  # of DDP and decent-dp by default, MiB; of DDP's first, unless a size is given (torch.distributed._DEFAULT_FIRST_BUCKET_BYTES)
+BUCKET_MB = 25  # of DDP and decent-dp by default, MiB
+FIRST_MB = 1  # of DDP's first, unless a size is given (torch.distributed._DEFAULT_FIRST_BUCKET_BYTES)
 ROUNDED = tuple(name for name, wire in WIRES.items() if issubclass(wire, Quantized))  # wires that are gathered
 
 # %% ../../nbs/distributed/34_allreduce.ipynb #91fd1f62
@@ -47,7 +51,7 @@ def allreduce_bytes(
     full = min(parallel.steps, parallel.sync_steps) if cfg.sync_every > 1 or cfg.wire == "lowrank" else 0
     after = parallel.steps // cfg.sync_every - full // cfg.sync_every
     if cfg.wire in ROUNDED:
-        return (workers - 1) * after * rounded_bytes(shapes, WIRES[cfg.wire].bits)
+        return (workers - 1) * after * rounded_bytes(shapes, cast(type[Quantized], WIRES[cfg.wire]).bits)
     message = {"fp32": whole, "bf16": whole / 2}.get(cfg.wire) or powersgd_bytes(shapes, cfg.wire_rank)
     return ring_factor(workers) * (full * whole + after * message)
 
@@ -65,7 +69,7 @@ class RoundedGradients:
 
     def __init__(
         self,
-        wire: Quantized,  # the format
+        wire: Wire,  # the format, one of ROUNDED
     ):
         self.wire = wire
         self.errors: dict[Tensor, Tensor] = {}  # of each parameter, in whole blocks: what rounding has left out so far
@@ -73,7 +77,7 @@ class RoundedGradients:
     @torch.no_grad()
     def encode(
         self,
-        params: list[Tensor],  # of the message
+        params: Sequence[Tensor],  # of the message
         gradients: list[Tensor],  # theirs
     ) -> Tensor:
         "The message: gradients and what earlier messages left out, rounded."
@@ -110,9 +114,10 @@ def _rounding_hook(rounded: RoundedGradients, bucket: dist.GradBucket) -> torch.
     message = rounded.encode(bucket.parameters(), gradients)
     messages = [torch.empty_like(message) for _ in range(dist.get_world_size())]
 
-    def mean(gathered) -> Tensor:
+    def mean(gathered: torch.futures.Future) -> Tensor:
         gathered.value()  # raises what went wrong, such as the loss of a peer
-        for m in messages:  # with NCCL this runs on a stream of its own, and the backward pass must not get their memory while that is busy
+        # With NCCL this runs on a stream of its own: the backward pass must not get their memory while that is busy.
+        for m in messages:
             if m.is_cuda:
                 m.record_stream(torch.cuda.current_stream(m.device))
         rounded.decode(messages, gradients)
@@ -121,12 +126,14 @@ def _rounding_hook(rounded: RoundedGradients, bucket: dist.GradBucket) -> torch.
     return dist.all_gather(messages, message, async_op=True).get_future().then(mean)
 
 # %% ../../nbs/distributed/34_allreduce.ipynb #b71b1156
-def _bf16_hook(group: dist.ProcessGroup | None, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:
-    "torch's, under a name of its own: DDP knows the other, and refuses it in builds without CUDA, where gloo does the same."
+def _bf16_hook(group: dist.ProcessGroup, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:
+    "torch's, under a name of its own: DDP refuses the other in builds without CUDA, where gloo does the same."
     return bf16_compress_hook(group, bucket)
 
 
-def _compress(ddp: nn.parallel.DistributedDataParallel, cfg: TrainConfig, sync_steps: int) -> PowerSGDState | RoundedGradients | None:
+def _compress(
+    ddp: nn.parallel.DistributedDataParallel, cfg: TrainConfig, sync_steps: int
+) -> PowerSGDState | RoundedGradients | None:
     "Register the compression of gradients; the state that it keeps."
     if cfg.wire in ROUNDED:
         ddp.register_comm_hook(rounded := RoundedGradients(WIRES[cfg.wire]([], cfg)), _rounding_hook)
@@ -135,9 +142,13 @@ def _compress(ddp: nn.parallel.DistributedDataParallel, cfg: TrainConfig, sync_s
         ddp.register_comm_hook(None, _bf16_hook)
     if cfg.wire != "lowrank":
         return None
-    # The two passes of `_settle_buckets` count as well, and are in full at any rate: gradients of zero have no directions to start from.
-    # Nor have gradients of a lower rank (a 3x3 kernel over a single pixel has rank 1) directions enough: without the epsilon they would be 0 / 0.
-    state = PowerSGDState(None, matrix_approximation_rank=cfg.wire_rank, start_powerSGD_iter=2 + sync_steps, random_seed=cfg.seed, orthogonalization_epsilon=1e-8)
+    state = PowerSGDState(
+        None,
+        matrix_approximation_rank=cfg.wire_rank,
+        start_powerSGD_iter=2 + sync_steps,  # the passes of `_settle_buckets` count
+        random_seed=cfg.seed,
+        orthogonalization_epsilon=1e-8,
+    )
     ddp.register_comm_hook(state, powersgd_hook)
     return state
 
@@ -150,34 +161,67 @@ def _memories(state: PowerSGDState) -> dict[str, dict[int, torch.Tensor]]:
 class AllReduce(Parallel):
     "Synchronous data parallelism: every worker takes the same step on the mean gradient."
 
-    takes = {"wire": ("fp32", "bf16", *ROUNDED, "lowrank"), "order": ("awc",), "rounds_per_step": (1,), "full_sync_steps": (0,), "first_moment": ("local",), "fragments": (1,), "overlap": (0,)}
+    takes = {
+        "wire": ("fp32", "bf16", *ROUNDED, "lowrank"),
+        "order": ("awc",),
+        "rounds_per_step": (1,),
+        "full_sync_steps": (0,),
+        "first_moment": ("local",),
+        "fragments": (1,),
+        "overlap": (0,),
+    }
     may_change = True
 
     @classmethod
-    def check(cls, cfg, world_size, workers_per_node):
+    def check(cls, cfg: TrainConfig, world_size: int, workers_per_node: int) -> None:
         super().check(cfg, world_size, workers_per_node)
         if cfg.sync_every > 1 and cfg.wire != "fp32":
-            raise UserError(f"train.sync_every {cfg.sync_every} with allreduce averages models in fp32; set train.wire=fp32 or train.sync_every=1.")
+            raise UserError(
+                f"train.sync_every {cfg.sync_every} with allreduce averages models in fp32; "
+                "set train.wire=fp32 or train.sync_every=1."
+            )
         if cfg.second_moment == "sketched":
-            raise UserError("train.second_moment sketched stands in for the mean gradient, which allreduce has; set train.second_moment=local, or train.strategy=gossip.")
+            raise UserError(
+                "train.second_moment sketched stands in for the mean gradient, which allreduce has; "
+                "set train.second_moment=local, or train.strategy=gossip."
+            )
         if cfg.sync_every > 1 and cfg.sync_epochs and cfg.second_moment == "global":
-            raise UserError(f"train.second_moment global estimates from a worker's own gradients, but in the first train.sync_epochs, {cfg.sync_epochs:g}, they are averaged; set train.second_moment=local or train.sync_epochs=0.")
+            raise UserError(
+                "train.second_moment global estimates from a worker's own gradients, "
+                f"but in the first train.sync_epochs, {cfg.sync_epochs:g}, they are averaged; "
+                "set train.second_moment=local or train.sync_epochs=0."
+            )
         if cfg.sync_every > 1 and cfg.second_moment in SHARED:
-            raise UserError(f"train.sync_every {cfg.sync_every} with allreduce averages models alone, not second moments; set train.second_moment=local, or train.strategy=gossip.")
+            raise UserError(
+                f"train.sync_every {cfg.sync_every} with allreduce averages models alone, not second moments; "
+                "set train.second_moment=local, or train.strategy=gossip."
+            )
         if cfg.wire in (*ROUNDED, "lowrank") and cfg.precision == "fp16":
-            raise UserError(f"train.wire {cfg.wire} with allreduce carries errors from step to step, and fp16 scales each step anew; set train.precision to fp32 or bf16.")
+            raise UserError(
+                f"train.wire {cfg.wire} with allreduce carries errors from step to step, "
+                "and fp16 scales each step anew; set train.precision to fp32 or bf16."
+            )
 
-    def __init__(self, model, cfg, steps_per_epoch, world):
+    def __init__(self, model: nn.Module, cfg: TrainConfig, steps_per_epoch: int, world: World):
         super().__init__(model, cfg, steps_per_epoch, world)
-        if cfg.wire == "lowrank" and (single := [name for name, p in self.model.named_parameters() if p.requires_grad and not p.ndim]):
-            raise UserError(f"train.wire lowrank takes no weight without a dimension, such as {single[0]} of train.model {cfg.model}; give it the shape (1,), or choose another wire.")
+        single = [name for name, p in self.model.named_parameters() if p.requires_grad and not p.ndim]
+        if cfg.wire == "lowrank" and single:
+            raise UserError(
+                "train.wire lowrank takes no weight without a dimension, "
+                f"such as {single[0]} of train.model {cfg.model}; give it the shape (1,), or choose another wire."
+            )
         ids = [world.device.index] if world.device.type == "cuda" else None
-        # PowerSGD's hook starts collectives as each bucket's others end; under gloo ranks then meet in different ones. One bucket leaves nothing to confuse.
-        bucket_mb = 2**20 if cfg.wire == "lowrank" else cfg.bucket_mb  # None: torch's default, BUCKET_MB and a small first one, whose exchange begins early
+        # One bucket for PowerSGD. None is torch's default: BUCKET_MB, and a small first one that is sent early.
+        bucket_mb = 2**20 if cfg.wire == "lowrank" else cfg.bucket_mb
         with warnings.catch_warnings():  # torch 2.14 has a new name for broadcast_buffers that older ones do not know
             warnings.simplefilter("ignore", FutureWarning)
             self._ddp = nn.parallel.DistributedDataParallel(
-                self.model, device_ids=ids, bucket_cap_mb=bucket_mb, broadcast_buffers=False, gradient_as_bucket_view=True, init_sync=False
+                self.model,
+                device_ids=ids,
+                bucket_cap_mb=bucket_mb,
+                broadcast_buffers=False,
+                gradient_as_bucket_view=True,
+                init_sync=False,
             )
         self._optim = self.new_optimizer(list(self.model.named_parameters()))
         self._sched = self.new_scheduler(self._optim)
@@ -192,16 +236,19 @@ class AllReduce(Parallel):
         "True if the step under way is one of local SGD."
         return self.cfg.sync_every > 1 and self.steps >= self.sync_steps
 
-    def _forward(self, images):
+    def _forward(self, images: Tensor) -> Tensor:
         with self._ddp.no_sync() if self._is_local or self._accumulating else nullcontext():
             try:
                 return self._ddp(images)
             except RuntimeError as e:
                 if "finished reduction" not in str(e):
                     raise
-                raise UserError(f"train.model {self.cfg.model} left out some of its weights in the last step, and DDP waits for the gradients of all; multiply by 0 what it leaves out, or train with strategy gossip.") from None
+                raise UserError(
+                    f"train.model {self.cfg.model} left out some of its weights in the last step, and DDP waits "
+                    "for the gradients of all; multiply by 0 what it leaves out, or train with strategy gossip."
+                ) from None
 
-    def finish(self):
+    def finish(self) -> None:
         if self._gradients.apply():
             self._optim.step()
         self._optim.zero_grad()
@@ -210,30 +257,31 @@ class AllReduce(Parallel):
             average_([in_memory_order(p) for p in self.parameters])
 
     @property
-    def lr(self):
-        return self._sched.get_last_lr()[0]
+    def lr(self) -> float:
+        return float(self._sched.get_last_lr()[0])
 
     @property
-    def drifts(self):
+    def drifts(self) -> bool:
         return self.cfg.sync_every > 1
 
     @property
-    def step_alone(self):
+    def step_alone(self) -> int:
         return self.world.size if self.drifts else 1
 
     @property
-    def bytes_sent(self):
+    def bytes_sent(self) -> float:
         return allreduce_bytes(self, self.workers)
 
-    def state_dict(self):
-        state = super().state_dict() | {"optimizers": [self._optim.state_dict()], "schedulers": [self._sched.state_dict()]}
+    def state_dict(self) -> dict:
+        state = super().state_dict()
+        state |= {"optimizers": [self._optim.state_dict()], "schedulers": [self._sched.state_dict()]}
         if isinstance(hook := self._hook_state, PowerSGDState):
             state["powersgd"] = {"iter": hook.iter} | _memories(hook)
         elif hook:
             state["errors"] = [hook.errors[p] for p in self.parameters if p in hook.errors]
         return state
 
-    def load_state_dict(self, state):
+    def load_state_dict(self, state: dict) -> None:
         super().load_state_dict(state)
         self._optim.load_state_dict(state["optimizers"][0])
         self._sched.load_state_dict(state["schedulers"][0])

@@ -6,27 +6,33 @@
 __all__ = ['messages_a_step', 'DecentDP']
 
 # %% ../../nbs/distributed/35_decentdp.ipynb #17f43051
+from collections.abc import Generator
 from contextlib import contextmanager
 from datetime import timedelta
 from functools import partial
+from typing import TYPE_CHECKING, Any, cast
 
 import torch
 import torch.distributed as dist
 from loguru import logger
-from torch import nn
+from torch import Tensor, nn
 from torch.profiler import record_function
 
-from .allreduce import BUCKET_MB, ring_factor
+from ..config import TrainConfig
 from ..core import UserError
+from .allreduce import BUCKET_MB, ring_factor
 from .parallel import Parallel
 from .topology import Topology, make_topology
-from .world import message_timeout
+from .world import World, message_timeout
+
+if TYPE_CHECKING:
+    from decent_dp.ddp import DecentralizedDataParallel
 
 # %% ../../nbs/distributed/35_decentdp.ipynb #9a8cd6de
 class _Handle:
     "An exchange of the library's, waited for once, where the profiler sees it."
 
-    def __init__(self, work=None):  # None: an exchange that has been waited for already
+    def __init__(self, work: dist.Work | None = None):  # None: an exchange that has been waited for already
         self._work = work
 
     def wait(self) -> None:
@@ -37,10 +43,10 @@ class _Handle:
 
 
 @contextmanager
-def _groups_wait(limit: timedelta):
-    "Meanwhile, give new process groups a time limit: the library makes its own without one, and would wait half an hour for a silent peer."
+def _groups_wait(limit: timedelta) -> Generator[None]:
+    "Meanwhile, give new process groups a time limit."
     plain = dist.new_group
-    dist.new_group = partial(plain, timeout=limit)
+    dist.new_group = partial(plain, timeout=limit)  # ty: ignore[invalid-assignment]
     try:
         yield
     finally:
@@ -50,7 +56,7 @@ def _groups_wait(limit: timedelta):
 class _Handles(list):
     "The library's list of exchanges; it puts a new one in the place of the old."
 
-    def __setitem__(self, bucket, work):
+    def __setitem__(self, bucket: Any, work: Any) -> None:
         super().__setitem__(bucket, work and _Handle(work))
 
 # %% ../../nbs/distributed/35_decentdp.ipynb #5f5512b3
@@ -58,29 +64,29 @@ def messages_a_step(
     topology: Topology,  # of the workers
     rank: int,  # of this one
 ) -> float:  # in sizes of the model
-    "Messages that decent-dp sends in a step: every bucket is summed within a group of m, 2(m-1)/m; the mean over the topology's period."
+    "Messages that decent-dp sends in a step: the mean over the topology's period."
     sizes = [len(topology.peers(rank, t)) for t in range(len(topology.rounds))]
     return sum(map(ring_factor, sizes)) / len(sizes)
 
 # %% ../../nbs/distributed/35_decentdp.ipynb #9718870a
-def _state_of(ddp) -> dict:
+def _state_of(ddp: "DecentralizedDataParallel") -> dict:
     "State of the library's wrapper that the next step depends on; nothing may be pending."
     return {
         "optimizers": [o.state_dict() for o in ddp._optims],
-        "schedulers": [s.state_dict() for s in ddp._lr_schedulers],
+        "schedulers": [s.state_dict() for s in ddp._lr_schedulers if s],
         "bucket_order": ddp._traced_param_ids,
         "topology_step": ddp._step,
         "pending": ddp._comm_blocks,
     }
 
 # %% ../../nbs/distributed/35_decentdp.ipynb #100ec020
-def _restore(ddp, state: dict) -> None:
+def _restore(ddp: "DecentralizedDataParallel", state: dict) -> None:
     "Build the wrapper's buckets and fill them with a saved state."
     ddp._traced_param_ids, ddp._step, ddp._initialized = list(state["bucket_order"]), state["topology_step"], True
     ddp._initialize_params()
     for optimizer, saved in zip(ddp._optims, state["optimizers"]):
         optimizer.load_state_dict(saved)
-    for scheduler, saved in zip(ddp._lr_schedulers, state["schedulers"]):
+    for scheduler, saved in zip(filter(None, ddp._lr_schedulers), state["schedulers"]):
         scheduler.load_state_dict(saved)
     for block, saved in zip(ddp._comm_blocks, state["pending"]):
         block.copy_(saved)
@@ -107,20 +113,25 @@ class DecentDP(Parallel):
     min_workers = 2
 
     @classmethod
-    def check(cls, cfg, world_size, workers_per_node):
+    def check(cls, cfg: TrainConfig, world_size: int, workers_per_node: int) -> None:
         super().check(cfg, world_size, workers_per_node)
         if world_size < cls.min_workers:
             return
         make_topology(cfg.topology, world_size, workers_per_node)
         if cfg.topology == "ring" and world_size % 2:
-            raise UserError(f"decent-dp's ring needs an even number of workers, not {world_size}; use {world_size - 1} or {world_size + 1} workers, or set train.strategy=gossip.")
+            raise UserError(
+                f"decent-dp's ring needs an even number of workers, not {world_size}; "
+                f"use {world_size - 1} or {world_size + 1} workers, or set train.strategy=gossip."
+            )
 
-    def __init__(self, model, cfg, steps_per_epoch, world):
+    def __init__(self, model: nn.Module, cfg: TrainConfig, steps_per_epoch: int, world: World):
         from decent_dp.ddp import DecentralizedDataParallel
 
         super().__init__(model, cfg, steps_per_epoch, world)
         if world.device.type == "cpu" and torch.cuda.is_available():
-            raise UserError("decent-dp uses the GPU wherever there is one; set CUDA_VISIBLE_DEVICES='' to train on the CPU.")
+            raise UserError(
+                "decent-dp uses the GPU wherever there is one; set CUDA_VISIBLE_DEVICES='' to train on the CPU."
+            )
         per_node = cfg.workers_per_node or world.local_size
         logger.disable("decent_dp")  # debugging lines on rank 0 only
         self.topology = make_topology(cfg.topology, world.size, per_node)
@@ -129,16 +140,21 @@ class DecentDP(Parallel):
                 p.data = p.data.contiguous()
         with _groups_wait(message_timeout(cfg.timeout, dist.get_backend())):
             self._ddp = DecentralizedDataParallel(
-                self.model, self.new_optimizer, self.new_scheduler, cfg.topology, bucket_size_in_mb=cfg.bucket_mb or BUCKET_MB, _local_world_size=per_node
+                self.model,
+                self.new_optimizer,
+                self.new_scheduler,
+                cfg.topology,
+                bucket_size_in_mb=cfg.bucket_mb or BUCKET_MB,
+                _local_world_size=per_node,
             )
         self._update = record_function("step/update")(self._ddp._ddp_fn)
         self._forward = self._ddp
 
-    def __call__(self, images):
+    def __call__(self, images: Tensor) -> Tensor:
         self._ddp.set_accumulate_grad(self._accumulating)
         return super().__call__(images)
 
-    def finish(self):
+    def finish(self) -> None:
         if self.steps == 1:
             return self._start()
         for bucket in range(self._next, len(self._missing)):  # with weights that got no gradient
@@ -163,7 +179,8 @@ class DecentDP(Parallel):
         while hooks:
             hooks.pop().remove()
         for bucket, params in enumerate(self._ddp._param_buckets):
-            hooks += [p.register_post_accumulate_grad_hook(lambda _, bucket=bucket: self._on_gradient(bucket)) for p in params]
+            for p in params:
+                hooks.append(p.register_post_accumulate_grad_hook(lambda _, bucket=bucket: self._on_gradient(bucket)))
         self._expect_gradients()
 
     def _expect_gradients(self) -> None:
@@ -178,35 +195,38 @@ class DecentDP(Parallel):
             self._next += 1
 
     @property
-    def lr(self):
+    def lr(self) -> float:
         return self._ddp.get_lr() if self.steps else self._first_lr
 
     @property
     def _first_lr(self) -> float:
-        return self.new_scheduler(self.new_optimizer([("", torch.zeros(1))])).get_last_lr()[0]
+        return float(self.new_scheduler(self.new_optimizer([("", torch.zeros(1))])).get_last_lr()[0])
 
     @property
-    def bytes_sent(self):
+    def bytes_sent(self) -> float:
         return messages_a_step(self.topology, self.world.rank) * self._model_bytes * self.steps
 
     def _wait(self) -> None:
         "Wait for the pending exchanges; the next step mixes in what arrived, as usual."
-        for handle in self._ddp._comm_ops:
+        for handle in cast(_Handles, self._ddp._comm_ops):
             handle.wait()
 
-    def state_dict(self):
+    def state_dict(self) -> dict:
         self._wait()
         return super().state_dict() | _state_of(self._ddp)
 
-    def load_state_dict(self, state):
+    def load_state_dict(self, state: dict) -> None:
         if left_out := set(range(len(self.parameters))) - set(state["bucket_order"]):
             name = self._ddp._param_names[min(left_out)]
-            raise UserError(f"{len(left_out)} weights of train.model {self.cfg.model}, {name} among them, were never trained in this run, which an earlier version began; delete its folder to train it from the beginning.")
+            raise UserError(
+                f"{len(left_out)} weights of train.model {self.cfg.model}, {name} among them, were never trained "
+                "in this run, which an earlier version began; delete its folder to train it from the beginning."
+            )
         super().load_state_dict(state)
         _restore(self._ddp, state)
         self._count_gradients()
 
-    def close(self):
+    def close(self) -> None:
         self._wait()
         for hook in self._ddp._ddp_hooks:  # autograd holds them where Python's garbage collector does not look
             hook.remove()

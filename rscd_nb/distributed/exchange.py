@@ -7,6 +7,7 @@ __all__ = ['Pending', 'backend_for', 'swap', 'Exchange', 'MemoryExchange', 'open
 
 # %% ../../nbs/distributed/36_exchange.ipynb #5eeb3e86
 from dataclasses import dataclass, field
+from typing import cast
 
 import torch
 import torch.distributed as dist
@@ -22,6 +23,7 @@ from .world import World, message_timeout
 @dataclass
 class Pending:
     "An exchange that has been started."
+
     group: tuple[int, ...]  # ranks of its members
     messages: list[Tensor]  # of the members, in the order of their ranks; of a sum: the own message, and the sum
     works: list = field(default_factory=list)  # handles to be waited for
@@ -47,6 +49,7 @@ def backend_for(
 @dataclass
 class _Staged:
     "A tensor on its way to a GPU through main memory."
+
     works: list  # handles of the transfer
     arrived: Tensor  # in main memory
     tensor: Tensor  # on the GPU
@@ -70,12 +73,12 @@ def swap(
     out, arrived = (torch.empty_like(t, device="cpu", pin_memory=True) if staged else t for t in (mine, theirs))
     if staged:
         out.copy_(mine)
-    # The receive is posted first. gloo tells the peer on this same connection that it may send; posted second, that word would queue behind the own message.
-    works = dist.batch_isend_irecv([dist.P2POp(dist.irecv, arrived, peer, group, tag), dist.P2POp(dist.isend, out, peer, group, tag)])
+    receive, send = dist.P2POp(dist.irecv, arrived, peer, group, tag), dist.P2POp(dist.isend, out, peer, group, tag)
+    works = dist.batch_isend_irecv([receive, send])  # in this order, or the peer's message waits for ours
     return [_Staged(works, arrived, theirs)] if staged else works
 
 # %% ../../nbs/distributed/36_exchange.ipynb #8fa4d86d
-def _share(message: Tensor, group: tuple[int, ...], process_group, summed: bool) -> Pending:
+def _share(message: Tensor, group: tuple[int, ...], process_group: dist.ProcessGroup | None, summed: bool) -> Pending:
     "Start to sum or gather the messages of a group of three or more."
     n, m = message.numel(), len(group)
     if summed:
@@ -96,12 +99,15 @@ class Exchange:
         world: World,  # this process among the workers
         timeout: float,  # seconds, see `process_group`
         channels: int = 1,  # exchanges that may be pending at the same time
-        process_group: dist.ProcessGroup | None = None,  # the workers, if they are only some of the processes, or if others talk in it, too
-        ranks: list[int] | None = None,  # among all processes, of those that talk, if the others only help to make process groups; `world` is then a place in this list
+        process_group: dist.ProcessGroup | None = None,  # the workers, if not all processes, or if others talk in it
+        ranks: list[int] | None = None,  # among all processes, if only these talk; `world` is then a place in this list
     ):
         theirs = gather(topology.rounds, process_group)
         if odd := [rank for rank, rounds in enumerate(theirs) if rounds != theirs[0]]:
-            raise UserError(f"workers {odd} make other groups from topology {topology.name} than worker 0; have all draw the same, with a fixed seed and from nothing that differs from node to node.")
+            raise UserError(
+                f"workers {odd} make other groups from topology {topology.name} than worker 0; "
+                "have all draw the same, with a fixed seed and from nothing that differs from node to node."
+            )
         backend = backend_for(world.device, process_group)
         wait = message_timeout(timeout, backend)
         self.rank, self._all = world.rank, process_group
@@ -111,18 +117,26 @@ class Exchange:
         makes_groups = bool(ranks) or world.size == dist.get_world_size()  # all processes do that together
 
         def new_group(members: tuple[int, ...]) -> dist.ProcessGroup | None:
-            return dist.new_group([self._ranks[i] for i in members], timeout=wait) if makes_groups else process_group
+            if not makes_groups:
+                return process_group
+            # Who is no member gets a placeholder, and never talks in it.
+            return cast(dist.ProcessGroup, dist.new_group([self._ranks[i] for i in members], timeout=wait))
 
         larger = sorted({g for groups in topology.rounds for g in groups if len(g) > 2})
         if not makes_groups and set(larger) - {everyone}:
-            raise UserError(f"topology {topology.name} has groups of {len(larger[0])}, for which some of the processes cannot make process groups; choose one of pairs, as ring, or complete.")
-        self._groups = {g: dist.group.WORLD if g == everyone and process_group is None and not ranks else new_group(g) for g in larger}
+            raise UserError(
+                f"topology {topology.name} has groups of {len(larger[0])}, "
+                "for which some of the processes cannot make process groups; choose one of pairs, as ring, or complete."
+            )
+        all_talk = process_group is None and not ranks
+        self._groups = {g: dist.group.WORLD if g == everyone and all_talk else new_group(g) for g in larger}
         self._channels = [process_group] * channels
         if backend == "gloo" and world.size > 1:
             self._channels = [new_group(everyone) for _ in range(channels)]
         elif process_group is not None and world.size > 1:  # a script's own, with a timeout of its own
             self._channels = [new_group(everyone)] * channels
-            dist.all_reduce(torch.zeros(1, device=world.device), group=self._channels[0])  # connects all: a pair alone must not be the first to use it
+            # Connects all: a pair alone must not be the first to use it.
+            dist.all_reduce(torch.zeros(1, device=world.device), group=self._channels[0])
         self._received: dict[int, Tensor] = {}  # by channel: new memory costs more time than old
 
     def start(
@@ -137,9 +151,11 @@ class Exchange:
             return _share(message, group, self._groups[group], summed)
         me = group.index(self.rank)
         old = self._received.get(channel)
-        theirs = self._received[channel] = old if old is not None and (old.shape, old.dtype) == (message.shape, message.dtype) else torch.empty_like(message)
+        fits = old is not None and (old.shape, old.dtype) == (message.shape, message.dtype)
+        theirs = self._received[channel] = old if fits else torch.empty_like(message)
         works = swap(message, theirs, self._ranks[group[1 - me]], self._channels[channel], channel)
-        return Pending(group, [message, theirs] if me == 0 else [theirs, message], works, message.numel() * message.element_size())
+        messages = [message, theirs] if me == 0 else [theirs, message]
+        return Pending(group, messages, works, message.numel() * message.element_size())
 
     def close(self) -> None:
         "Hang up, when all workers have come here: nobody hangs up on a peer that still listens."
@@ -152,6 +168,7 @@ class Exchange:
 @dataclass
 class _PendingSum(Pending):
     "A sum in the making; each member takes a copy of it when all have added their message."
+
     total: list[Tensor] = field(default_factory=list)
 
     def wait(self) -> None:
@@ -160,13 +177,13 @@ class _PendingSum(Pending):
 
 # %% ../../nbs/distributed/36_exchange.ipynb #da50b75a
 class MemoryExchange:
-    "Transport between virtual workers, as `Exchange` between real ones. Every member starts an exchange before any waits for it."
+    "As `Exchange`, between virtual workers. Every member starts an exchange before any waits for it."
 
     def __init__(
         self,
         world: World,  # this simulated worker among the others
     ):
-        self.rank, self._mailbox = world.rank, world.mailbox
+        self.rank, self._mailbox = world.rank, cast(dict, world.mailbox)  # a simulated worker has one
         self._copies: dict[int, list] = {}  # by channel: of the two latest messages, the older first
 
     def _copy(self, message: Tensor, channel: int) -> Tensor:

@@ -8,6 +8,7 @@ __all__ = ['f32', 'i32', 'u8', 'as_bf16', 'positive', 'mean_size', 'largest', 'e
 # %% ../../nbs/distributed/29_loops.ipynb #d0be6c47
 from collections.abc import Callable
 from functools import cache
+from types import FunctionType
 
 import numpy as np
 from numba import njit
@@ -17,8 +18,8 @@ f32, i32, u8 = np.float32, np.int32, np.uint8
 # %% ../../nbs/distributed/29_loops.ipynb #d6510660
 @njit(cache=True)
 def as_bf16(
-    value,  # float32
-):  # int16
+    value: np.float32,  # a scale
+) -> np.int16:
     "A float as the bits of bf16."
     b = f32(value).view(i32)
     return np.int16((b + i32(0x7FFF) + ((b >> i32(16)) & i32(1))) >> i32(16))
@@ -26,17 +27,17 @@ def as_bf16(
 
 @njit(cache=True)
 def positive(
-    scale,  # int16
-):  # float32
+    scale: np.int16,  # by `as_bf16`
+) -> np.float32:
     "The bits of bf16 as a float above 0."
     return max(i32(i32(scale) << i32(16)).view(f32), f32(1e-30))
 
 # %% ../../nbs/distributed/29_loops.ipynb #eedc307f
 @njit(cache=True, fastmath={"reassoc", "nsz"})  # a sum in any order, so that the processor takes many weights at a time
 def mean_size(
-    x,  # (block,) float32
-    known,  # the copy of x
-):  # float32
+    x: np.ndarray,  # (block,) float32
+    known: np.ndarray,  # the copy of x
+) -> np.float32:
     "Mean size of the changes of a block."
     total = f32(0)
     for j in range(len(x)):
@@ -46,18 +47,18 @@ def mean_size(
 
 @njit(cache=True)
 def largest(
-    x,  # (block,) float32
-    known,  # the copy of x
-):  # float32
+    x: np.ndarray,  # (block,) float32
+    known: np.ndarray,  # the copy of x
+) -> np.float32:
     "Largest change of a block."
-    most = i32(0)  # the bits of floats without sign are ordered as the floats are, and integers are compared many at a time
+    most = i32(0)  # bits of floats without sign are ordered as the floats are, and integers are compared many at a time
     for j in range(len(x)):
         most = max(most, f32(abs(x[j] - known[j])).view(i32))
     return i32(most).view(f32)
 
 # %% ../../nbs/distributed/29_loops.ipynb #04910d41
-def _njit(function: Callable, *constants) -> Callable:
-    "Compile a function that was made for these constants. Each has a cache of its own: two processes that fill one at the same moment may take each other's code."
+def _njit(function: FunctionType, *constants: int | None) -> Callable:
+    "Compile a function that was made for these constants, into a cache of its own."
     function.__qualname__ += "".join(f"_{c}" for c in constants)  # names the cache's files
     return njit(cache=True, nogil=True)(function)
 
@@ -68,13 +69,13 @@ def encoder(
     bits: int,  # of a code
     middle: float,  # the code of no change
     levels: int | None,  # steps up, and down; None: four values, 0.5 or 1.5 units up or down
-) -> Callable:  # called with rows of weights and of their copy (float32), and where to write: rows of bytes (uint8), bits of bf16 scales (int16)
+) -> Callable:  # called with weights and their copy, and where to write codes and scales
     "A compiled `encode`; the copy is brought up to date."
-    places, width, middle, four, steps = 8 // bits, block * bits // 8, f32(middle), levels is None, f32(levels or 0)
+    places, width, centre, four, steps = 8 // bits, block * bits // 8, f32(middle), levels is None, f32(levels or 0)
     zero, one, base = f32(0), f32(1), f32(2**bits)
 
-    def encode(x, known, codes, scales):
-        code = np.empty(block, f32)  # whole numbers below 256: floats hold them exactly, and need no conversion between the steps
+    def encode(x: np.ndarray, known: np.ndarray, codes: np.ndarray, scales: np.ndarray) -> None:
+        code = np.empty(block, f32)  # whole numbers below 256: floats hold them exactly, and need no conversion
         for b in range(len(scales)):
             own, ref, out = x[b], known[b], codes[b]
             scales[b] = as_bf16(mean_size(own, ref) * f32(1.25) if four else largest(own, ref) / steps)
@@ -82,11 +83,12 @@ def encoder(
             for j in range(block):
                 d = own[j] - ref[j]
                 if four:
-                    code[j] = (one if d >= -scale else zero) + (one if d >= zero else zero) + (one if d >= scale else zero)
+                    up_to_two = (one if d >= -scale else zero) + (one if d >= zero else zero)
+                    code[j] = up_to_two + (one if d >= scale else zero)
                 else:
-                    code[j] = np.rint(d / scale) + middle
+                    code[j] = np.rint(d / scale) + centre
             for j in range(block):
-                ref[j] += (code[j] - middle) * scale
+                ref[j] += (code[j] - centre) * scale
             for j in range(width):
                 byte = zero
                 for k in range(places - 1, -1, -1):
@@ -101,18 +103,20 @@ def mixer(
     block: int,  # weights that share a scale
     bits: int,  # of a code
     middle: float,  # the code of no change
-) -> Callable:  # called with rows of weights, of their copy and of the sender's copy (float32), rows of bytes, bits of scales, and the share to take up
+) -> Callable:  # called with weights, their copy, the sender's copy, codes, scales, and the share to take up
     "A compiled `mix`; weights and the sender's copy are changed."
-    places, width, mask, middle = 8 // bits, block * bits // 8, i32(2**bits - 1), f32(middle)
+    places, width, mask, centre = 8 // bits, block * bits // 8, i32(2**bits - 1), f32(middle)
 
-    def mix(x, mine, theirs, codes, scales, share):
+    def mix(
+        x: np.ndarray, mine: np.ndarray, theirs: np.ndarray, codes: np.ndarray, scales: np.ndarray, share: np.float32
+    ) -> None:
         for b in range(len(scales)):
             own, ref, other, packed, scale = x[b], mine[b], theirs[b], codes[b], positive(scales[b])
             for k in range(places):
                 for j in range(width):
                     i = k * width + j
                     c = (i32(packed[j]) >> i32(bits * k)) & mask
-                    other[i] += (f32(c) - middle) * scale
+                    other[i] += (f32(c) - centre) * scale
                     own[i] += share * (other[i] - ref[i])
 
     return _njit(mix, block, bits)

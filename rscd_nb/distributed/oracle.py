@@ -8,6 +8,7 @@ __all__ = ['Batch', 'gradients', 'clip', 'average', 'Update', 'refuse', 'Message
 
 # %% ../../nbs/distributed/40_oracle.ipynb #5e4032ce
 from collections.abc import Callable, Sequence
+from typing import cast
 
 import torch
 from torch import Tensor, nn
@@ -15,9 +16,9 @@ from torch.nn.functional import cross_entropy
 from torch.optim import Optimizer
 
 from ..config import SHARED, TrainConfig
-from ..models.optim import make_optimizer, make_scheduler, no_decay
 from .topology import Topology
 from .wire import find_wire, group_seed, in_memory_order, lay_out
+from ..models.optim import SharedAdam, make_optimizer, make_scheduler, no_decay
 
 Batch = Callable[[int, int], tuple[Tensor, Tensor]]  # (step from 0, rank) -> images, labels
 
@@ -33,6 +34,11 @@ def gradients(
         images, labels = batch(t, rank)
         for part, wanted in zip(images.chunk(cfg.accumulate), labels.chunk(cfg.accumulate)):
             (cross_entropy(worker(part), wanted, label_smoothing=cfg.label_smoothing) / cfg.accumulate).backward()
+
+
+def _gradients_of(workers: list[nn.Module]) -> list[list[Tensor]]:
+    "Of each worker those of all parameters; each must have one."
+    return [[cast(Tensor, p.grad) for p in w.parameters()] for w in workers]
 
 # %% ../../nbs/distributed/40_oracle.ipynb #232e8133
 def clip(
@@ -84,8 +90,9 @@ def refuse(
 ) -> None:  # raises ValueError
     "Raise ValueError for what is not known: an oracle that took it for something else would be wrong without a word."
     for field, values in known.items():
-        if getattr(cfg, field) not in values:
-            raise ValueError(f"{field} {getattr(cfg, field)!r} has no oracle with {cfg.strategy}; choose from {', '.join(map(str, values))}.")
+        if (value := getattr(cfg, field)) not in values:
+            choices = ", ".join(map(str, values))
+            raise ValueError(f"{field} {value!r} has no oracle with {cfg.strategy}; choose from {choices}.")
 
 # %% ../../nbs/distributed/40_oracle.ipynb #d0a03956
 class Messages:
@@ -98,7 +105,8 @@ class Messages:
         optimizers: Sequence[Optimizer] = (),  # of the workers, if they share their second moment
         images: Sequence[int] = (),  # for what each worker counts in a pair; none: all alike
     ):
-        self.params, self.optimizers, self.images = [list(w.parameters()) for w in workers], optimizers, images or [1] * len(workers)
+        self.params = [list(w.parameters()) for w in workers]
+        self.optimizers, self.images = cast(Sequence[SharedAdam], optimizers), images or [1] * len(workers)
         self.names = [name for name, _ in workers[0].named_parameters()]
         self.wires = [find_wire(cfg.wire)(lay_out([p])[0], cfg) for p in self.params[0]]
         self.flat = [[torch.zeros(lay_out([p])[1], device=p.device) for p in params] for params in self.params]
@@ -125,7 +133,8 @@ class Messages:
     ) -> None:
         "Every worker sends its k-th parameter to its group."
         for group in groups:
-            messages = [self.wires[k].encode(self._flat(i, k), self._wire_state(k, group, i), me).clone() for me, i in enumerate(group)]
+            states = [self._wire_state(k, group, i) for i in group]
+            messages = [self.wires[k].encode(self._flat(i, k), states[me], me).clone() for me, i in enumerate(group)]
             moments = [[t.bfloat16().float() for t in self._shared(i, k)] for i in group]
             self.pending.append((k, group, messages, moments))
         self.rounds[k] += 1
@@ -140,7 +149,8 @@ class Messages:
             for me, i in enumerate(group) if len(group) > 1 else ():
                 x = self._flat(i, k)
                 before, counts = x.clone(), [self.images[j] for j in group]
-                step = 1 if len(set(counts)) == 1 else 2 * (1 - counts[me] / sum(counts))  # times the way to the plain mean; unlike ones meet in pairs
+                # Times the way to the plain mean; unlike ones meet in pairs.
+                step = 1 if len(set(counts)) == 1 else 2 * (1 - counts[me] / sum(counts))
                 self.wires[k].mix(x, messages, self._wire_state(k, group, i), me)
                 if step != 1:
                     x.copy_(before + step * (x - before))
@@ -151,7 +161,7 @@ class Messages:
 
 # %% ../../nbs/distributed/40_oracle.ipynb #662284cb
 class RoundedAverage:
-    "The mean of rounded tensors, with error feedback: as `average`, but each worker's tensor is replaced by its message first."
+    "As `average`, but each worker's tensor is replaced by its rounded message first, with error feedback."
 
     def __init__(
         self,
@@ -186,12 +196,14 @@ def allreduce(
 ) -> None:  # raises ValueError
     "Train virtual workers as `AllReduce` would."
     refuse(cfg, wire=("fp32", "int8", "int4", "int2"), rounds_per_step=(1,))
-    mean, update, sync_steps = average if cfg.wire == "fp32" else RoundedAverage(cfg), Update(workers, cfg, steps_per_epoch, len(workers) if cfg.sync_every > 1 else 1), round(cfg.sync_epochs * steps_per_epoch)
+    mean = average if cfg.wire == "fp32" else RoundedAverage(cfg)
+    update = Update(workers, cfg, steps_per_epoch, len(workers) if cfg.sync_every > 1 else 1)
+    sync_steps = round(cfg.sync_epochs * steps_per_epoch)
     for t in range(steps):
         is_local = cfg.sync_every > 1 and t >= sync_steps
         gradients(workers, cfg, batch, t)
         if not is_local:
-            mean([[p.grad for p in w.parameters()] for w in workers])
+            mean(_gradients_of(workers))
         clip(workers, cfg)
         update()
         if is_local and (t + 1) % cfg.sync_every == 0:
@@ -207,7 +219,8 @@ def decent_dp(
     topology: Topology,  # of the same number of workers
 ) -> None:  # raises ValueError
     "Train virtual workers as `DecentDP` would."
-    refuse(cfg, wire=("fp32",), sync_every=(1,), clip_norm=(None,), order=("awc",), second_moment=("local", "global"), full_sync_steps=(0,), rounds_per_step=(1,))
+    refuse(cfg, wire=("fp32",), sync_every=(1,), clip_norm=(None,), order=("awc",))
+    refuse(cfg, second_moment=("local", "global"), full_sync_steps=(0,), rounds_per_step=(1,))
     _same_size(workers, topology)
     update, messages = Update(workers, cfg, steps_per_epoch, len(workers)), Messages(workers, cfg)
     for t in range(steps):
@@ -243,17 +256,19 @@ def gossip(
     update, sync_steps = Update(firsts, cfg, steps_per_epoch, len(firsts)), round(cfg.sync_epochs * steps_per_epoch)
     for t in range(steps):
         if t <= cfg.full_sync_steps:  # gossip begins from the weights of then
-            messages = Messages(firsts, cfg, update.optimizers if cfg.second_moment in SHARED else (), images or list(map(len, together)))
+            sharing = update.optimizers if cfg.second_moment in SHARED else ()
+            messages = Messages(firsts, cfg, sharing, images or list(map(len, together)))
         gradients(workers, cfg, batch, t)
         for machine in together:
-            average([[p.grad for p in w.parameters()] for w in machine])
+            average(_gradients_of(machine))
         if t < cfg.full_sync_steps:
-            average([[p.grad for p in w.parameters()] for w in workers])
+            average(_gradients_of(workers))
         clip(firsts, cfg)
         if cfg.order == "awc":
             messages.mix()
         update()
-        due = [k for k, name in enumerate(messages.names) if t >= cfg.full_sync_steps and (t + 1 <= sync_steps or (t + 1) % cfg.sync_every == (phases or {}).get(name, 0))]
+        in_phase = [(t + 1) % cfg.sync_every == (phases or {}).get(name, 0) for name in messages.names]
+        due = [k for k, its_turn in enumerate(in_phase) if t >= cfg.full_sync_steps and (t < sync_steps or its_turn)]
         for _ in range(cfg.rounds_per_step):
             for k in due:
                 messages.send(k, topology.groups(messages.rounds[k]))
@@ -275,8 +290,10 @@ def diloco(
     phases: dict[str, int],  # by parameter, see `Gossip.phases`
 ) -> None:  # raises ValueError
     "Train virtual workers as `DiLoCo` would."
-    refuse(cfg, wire=("fp32", "int8", "int4", "int2", "topk"), second_moment=("local", "global"), full_sync_steps=(0,), rounds_per_step=(1,))
-    update, names = Update(workers, cfg, steps_per_epoch, len(workers)), [name for name, _ in workers[0].named_parameters()]
+    refuse(cfg, wire=("fp32", "int8", "int4", "int2", "topk"))
+    refuse(cfg, second_moment=("local", "global"), full_sync_steps=(0,), rounds_per_step=(1,))
+    update = Update(workers, cfg, steps_per_epoch, len(workers))
+    names = [name for name, _ in workers[0].named_parameters()]
     shared, momentum = ([make(p.detach()) for p in workers[0].parameters()] for make in (torch.clone, torch.zeros_like))
     means, pending = [average if cfg.wire == "fp32" else RoundedAverage(cfg) for _ in names], {}
 

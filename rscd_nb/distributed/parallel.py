@@ -7,7 +7,7 @@ __all__ = ['recalibrate_batchnorm', 'copy_of', 'copy_statistics', 'fix_batchnorm
 
 # %% ../../nbs/distributed/33_parallel.ipynb #a379ce7c
 import os
-from collections.abc import Iterable, Sequence
+from collections.abc import Generator, Iterable, Sequence
 from contextlib import contextmanager
 from copy import deepcopy
 from functools import partial
@@ -22,22 +22,22 @@ from torch.utils._pytree import tree_leaves
 
 from ..config import TrainConfig
 from ..core import UserError
-from ..models.loss import Criterion, cross_entropy_of
-from ..models.optim import make_optimizer, make_scheduler, no_decay
 from .batchnorm import measure_statistics, running_norms
 from .collectives import ConsensusSample as ConsensusSample
-from .collectives import local_mean, average_
+from .collectives import average_, local_mean
 from .collectives import consensus_distance as consensus_distance
 from .wire import in_memory_order
 from .world import World, note_progress, workers_may_change
+from ..models.loss import Criterion, cross_entropy_of
+from ..models.optim import make_optimizer, make_scheduler, no_decay
 
 # %% ../../nbs/distributed/33_parallel.ipynb #95bbfeb6
 @torch.no_grad()
 def recalibrate_batchnorm(
     model: nn.Module,  # left in evaluation mode
-    batches: Iterable[Tensor],  # this worker's share of the images, (B, 3, H, W); the same number of batches on every worker
+    batches: Iterable[Tensor],  # this worker's share of the images, (B, 3, H, W); as many batches on every worker
 ) -> None:
-    "Replace BatchNorm's running statistics by those of the given images over all workers, but not in layers that the model's own `train` keeps as they are."
+    "Replace the running statistics of BatchNorm layers that train by those of the given images over all workers."
     norms = [m for m in running_norms(model.train()) if m.training]
     model.eval()
     if norms:
@@ -47,7 +47,7 @@ def recalibrate_batchnorm(
 def copy_of(
     model: nn.Module,  # its forward pass may have kept tensors on it
 ) -> nn.Module:
-    "A copy of a model. `deepcopy` alone refuses tensors that know their gradient, such as `self.features = x` or `weight_norm` leave behind."
+    "A copy of a model. `deepcopy` alone refuses tensors that know their gradient, such as `weight_norm` leaves behind."
     kept = [t for m in model.modules() for t in tree_leaves(vars(m)) if isinstance(t, Tensor) and not t.is_leaf]
     return deepcopy(model, {id(t): t.detach().clone() for t in kept})
 
@@ -82,7 +82,7 @@ class GradientScale:
 
     def __init__(
         self,
-        params: list[Tensor],  # trainable
+        params: Sequence[Tensor],  # trainable
         cfg: TrainConfig,  # has precision and clip_norm
     ):
         self.params, self.clip_norm, self.fp16 = params, cfg.clip_norm, cfg.precision == "fp16"
@@ -101,7 +101,7 @@ class GradientScale:
 
     @property
     def of_all(self) -> list[Tensor]:
-        "Of every parameter, for a mean over workers: zeros where a part of the model had no turn, since elsewhere it may have had one."
+        "Of every parameter, for a mean over workers: zeros where a part had no turn, as it may have had one elsewhere."
         for p in self.params:
             p.grad = torch.zeros_like(p) if p.grad is None else p.grad
         return self.gradients
@@ -128,7 +128,7 @@ class GradientScale:
         return True
 
     def _adapt(self, norm: Tensor) -> bool:
-        "Halve the scale after an overflow, double it after 2000 steps without one (Micikevicius et al. 2018, arXiv 1710.03740)."
+        "Halve the scale after an overflow, double it after 2000 steps without one."
         if not self.all_finite(norm):
             self.scale, self._good_steps = self.scale / 2, 0
             return False
@@ -160,8 +160,12 @@ class _Replica:
         world: World,  # this process among the workers
     ):
         self.model, self.cfg, self.steps_per_epoch, self.world = model.to(world.device), cfg, steps_per_epoch, world
-        if cfg.precision == "bf16" and world.device.type == "cuda" and world.rank == 0 and torch.cuda.get_device_capability(world.device) < (8, 0):
-            logger.warning(f"{torch.cuda.get_device_name(world.device)} has no bf16 of its own and computes it many times slower; set train.precision to fp16 (not for decent-dp) or fp32")
+        bf16_on_gpu = cfg.precision == "bf16" and world.device.type == "cuda"
+        if bf16_on_gpu and world.rank == 0 and torch.cuda.get_device_capability(world.device) < (8, 0):
+            logger.warning(
+                f"{torch.cuda.get_device_name(world.device)} has no bf16 of its own and computes it many times slower; "
+                "set train.precision to fp16 (not for decent-dp) or fp32"
+            )
         self.steps = 0  # updates made so far
         self.sync_steps = round(cfg.sync_epochs * steps_per_epoch)  # of full synchronisation at the start
         self._accumulating = False  # True for every micro-batch except a step's last; set before its forward pass
@@ -206,7 +210,8 @@ class _Replica:
 class Parallel(_Replica):
     "A model trained by several workers. Subclasses define the meaning of one step."
 
-    takes: dict[str, tuple] = {"wire": ("fp32",), "rounds_per_step": (1,), "first_moment": ("local",)}  # field of TrainConfig -> the values that this strategy can do; others are refused
+    # Field of TrainConfig -> the values that this strategy can do; others are refused.
+    takes: dict[str, tuple] = {"wire": ("fp32",), "rounds_per_step": (1,), "first_moment": ("local",)}
     min_workers = 1  # with fewer, All-Reduce takes its place
     may_change = False  # True if a run can go on with other workers than it had
     machines: tuple[int, ...] = ()  # workers of each, if machines gossip
@@ -222,16 +227,26 @@ class Parallel(_Replica):
         "Refuse what this strategy is not known to do right."
         for field, values in cls.takes.items():
             if (value := getattr(cfg, field)) not in values:
-                choice = f"choose {', '.join(map(str, values))}" if len(values) > 1 else f"leave it at {values[0]}" if values[0] is not None else "leave it out"
-                raise UserError(f"train.{field} {value} is not for strategy {cfg.strategy}; {choice}, or choose another strategy.")
-        if cfg.between not in vars(cls).get("takes", {}).get("between", ("workers",)):  # of this class alone: one derived from it may count on a worker's own rank
-            raise UserError(f"train.between {cfg.between} is not for strategy {cfg.strategy}; leave it at workers, or choose gossip.")
+                leave = "leave it out" if values[0] is None else f"leave it at {values[0]}"
+                choice = f"choose {', '.join(map(str, values))}" if len(values) > 1 else leave
+                raise UserError(
+                    f"train.{field} {value} is not for strategy {cfg.strategy}; {choice}, or choose another strategy."
+                )
+        own = vars(cls).get("takes", {})  # of this class alone: one derived from it may count on a worker's own rank
+        if cfg.between not in own.get("between", ("workers",)):
+            raise UserError(
+                f"train.between {cfg.between} is not for strategy {cfg.strategy}; "
+                "leave it at workers, or choose gossip."
+            )
         if workers_may_change() and not cls.may_change:
-            raise UserError(f"strategy {cfg.strategy} needs the same machines from beginning to end; choose gossip or allreduce, or give a fixed number of machines.")
+            raise UserError(
+                f"strategy {cfg.strategy} needs the same machines from beginning to end; "
+                "choose gossip or allreduce, or give a fixed number of machines."
+            )
 
     @contextmanager
-    def no_sync(self):
-        "Steps inside only add to the gradients, as with torch's DDP: for every micro-batch except a step's last, forward pass included."
+    def no_sync(self) -> Generator[None]:
+        "Steps inside only add to the gradients, as with DDP: for all micro-batches but the last, forward included."
         before, self._accumulating = self._accumulating, True
         try:
             yield
@@ -293,7 +308,7 @@ class Parallel(_Replica):
 
     @property
     def bytes_sent(self) -> float:
-        "By this worker so far, to agree on a model: messages alone, without headers and measurements. By formula, where a library sends them."
+        "By this worker so far: messages without headers and measurements. By formula, where a library sends them."
         return 0.0
 
     @property
@@ -320,14 +335,14 @@ class Parallel(_Replica):
 
     def averaged(
         self,
-        batches: Iterable[Tensor] = (),  # this worker's images for BatchNorm; none: the workers' own statistics are averaged
+        batches: Iterable[Tensor] = (),  # this worker's images for BatchNorm; none: the mean of workers' statistics
     ) -> nn.Module:  # in evaluation mode; overwritten by the next call, and training goes on untouched
         "The mean of the workers' models, BatchNorm recalibrated: the model that is scored and saved."
         self.land()
         if self._scored is None:
             self._scored = copy_of(self.model)
         states = [model.state_dict() for model in self.models]
-        mean = {name: local_mean(state[name] for state in states) if t.is_floating_point() else t for name, t in states[0].items()}
+        mean = {k: local_mean(s[k] for s in states) if t.is_floating_point() else t for k, t in states[0].items()}
         floating = [t for t in mean.values() if t.is_floating_point()]
         if self.share != 1:
             torch._foreach_mul_(floating, self.share)
@@ -338,7 +353,8 @@ class Parallel(_Replica):
 
     def state_dict(self) -> dict:
         "All state of this worker that the next step depends on."
-        return {"strategy": self.cfg.strategy, "steps": self.steps, "model": self.model.state_dict(), "loss_scale": self._gradients.state_dict()}
+        model, scale = self.model.state_dict(), self._gradients.state_dict()
+        return {"strategy": self.cfg.strategy, "steps": self.steps, "model": model, "loss_scale": scale}
 
     def load_state_dict(
         self,
@@ -346,7 +362,10 @@ class Parallel(_Replica):
     ) -> None:  # raises UserError
         "Go on from a saved state: the next step is then, bit for bit, the one that would have followed."
         if os.path.basename(state["strategy"]) != os.path.basename(self.cfg.strategy):
-            raise UserError(f"the checkpoint is {state['strategy']}'s, but the run uses {self.cfg.strategy}; give the run a folder of its own.")
+            raise UserError(
+                f"the checkpoint is {state['strategy']}'s, but the run uses {self.cfg.strategy}; "
+                "give the run a folder of its own."
+            )
         self.steps = state["steps"]
         self._gradients.load_state_dict(state["loss_scale"])
         self.model.load_state_dict(state["model"])

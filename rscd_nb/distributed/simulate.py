@@ -8,21 +8,25 @@ __all__ = ['MOMENTS', 'Simulated', 'SimulatedGossip', 'SimulatedMachines', 'Alon
 
 # %% ../../nbs/distributed/41_simulate.ipynb #8fb1ccca
 import re
+from collections.abc import Generator, Iterable, Sequence
 from contextlib import contextmanager, nullcontext
 from pathlib import Path
+from typing import cast
 
 import torch
 from torch import Tensor, nn
 
-from .allreduce import ROUNDED, AllReduce, RoundedGradients, allreduce_bytes
 from ..config import TrainConfig
 from ..core import UserError
+from .allreduce import ROUNDED, AllReduce, RoundedGradients, allreduce_bytes
+from .bucket import GossipBucket
 from .decentdp import DecentDP, messages_a_step
 from .gossip import Gossip
 from .parallel import Parallel, copy_of
 from .strategies import find_strategy, make_parallel
 from .wire import WIRES, find_wire, lay_out
 from .world import World
+from ..models.loss import Criterion
 
 # %% ../../nbs/distributed/41_simulate.ipynb #36b897cc
 class _Draws:
@@ -38,7 +42,8 @@ class _Draws:
         self._write(before)
 
     def _read(self) -> list[Tensor]:
-        return [torch.get_rng_state()] + ([torch.cuda.get_rng_state(self._device)] if self._device.type == "cuda" else [])
+        on_gpu = [torch.cuda.get_rng_state(self._device)] if self._device.type == "cuda" else []
+        return [torch.get_rng_state(), *on_gpu]
 
     def _write(self, state: list[Tensor]) -> None:
         torch.set_rng_state(state[0])
@@ -46,7 +51,7 @@ class _Draws:
             torch.cuda.set_rng_state(on_gpu, self._device)
 
     @contextmanager
-    def of(self, rank: int):
+    def of(self, rank: int) -> Generator[None]:
         "Draw a worker's random numbers inside."
         self._write(self.states[rank])
         yield
@@ -56,15 +61,15 @@ class _Draws:
 class Simulated(Parallel):
     "Virtual workers in this process. Subclasses hold them; `cfg.simulate` is their number."
 
-    def __init__(self, model, cfg, steps_per_epoch, world):
+    def __init__(self, model: nn.Module, cfg: TrainConfig, steps_per_epoch: int, world: World):
         super().__init__(model, cfg, steps_per_epoch, world)
         self.draws = _Draws(cfg.seed, cfg.simulate, world.device)
 
     @property
-    def workers(self):
+    def workers(self) -> int:
         return self.cfg.simulate
 
-    def train_batch(self, images, labels):
+    def train_batch(self, images: Tensor, labels: Tensor) -> Tensor:
         losses = []
         for rank, (part, wanted) in enumerate(zip(images.chunk(self.workers), labels.chunk(self.workers))):
             with self.draws.of(rank):
@@ -77,10 +82,10 @@ class Simulated(Parallel):
         "A worker's part of a step; its mean loss."
         raise NotImplementedError
 
-    def state_dict(self):
+    def state_dict(self) -> dict:
         return super().state_dict() | {"draws": self.draws.states}
 
-    def load_state_dict(self, state):
+    def load_state_dict(self, state: dict) -> None:
         super().load_state_dict(state)
         self.draws.states = [list(draws) for draws in state["draws"]]
 
@@ -88,11 +93,11 @@ class Simulated(Parallel):
 class _Replicas(Simulated):
     "A strategy object for each virtual worker, made by `_worker`."
 
-    def __init__(self, model, cfg, steps_per_epoch, world):
+    def __init__(self, model: nn.Module, cfg: TrainConfig, steps_per_epoch: int, world: World):
         super().__init__(model, cfg, steps_per_epoch, world)
         number, per_node = self._replicas
         mailbox = {}
-        worlds = [World(rank, number, rank % per_node, per_node, world.device, mailbox=mailbox) for rank in range(number)]
+        worlds = [World(i, number, i % per_node, per_node, world.device, mailbox=mailbox) for i in range(number)]
         self.virtual = [self._worker(copy_of(self.model), steps_per_epoch, w) for w in worlds]
         self.model, self.parameters, self._finite = self.virtual[0].model, self.virtual[0].parameters, True
         for worker in self.virtual:
@@ -106,7 +111,7 @@ class _Replicas(Simulated):
     def _worker(self, model: nn.Module, steps_per_epoch: int, world: World) -> Parallel:
         raise NotImplementedError
 
-    def use_criteria(self, criteria):
+    def use_criteria(self, criteria: Sequence[Criterion]) -> None:
         for worker, criterion in zip(self.virtual, criteria, strict=True):
             worker.use_criteria([criterion])
 
@@ -119,26 +124,26 @@ class _Replicas(Simulated):
             worker.finish()
 
     @property
-    def models(self):
+    def models(self) -> list[nn.Module]:
         return [worker.model for worker in self.virtual]
 
     @property
-    def lr(self):
+    def lr(self) -> float:
         return self.virtual[0].lr
 
-    def state_dict(self):
+    def state_dict(self) -> dict:
         return super().state_dict() | {"workers": [worker.state_dict() for worker in self.virtual]}
 
-    def load_state_dict(self, state):
+    def load_state_dict(self, state: dict) -> None:
         super().load_state_dict(state)
         for worker, saved in zip(self.virtual, state["workers"]):
             worker.load_state_dict(saved)
 
-    def land(self):
+    def land(self) -> None:
         for worker in self.virtual:
             worker.land()
 
-    def close(self):
+    def close(self) -> None:
         for worker in self.virtual:
             worker.close()
 
@@ -146,12 +151,12 @@ class _Replicas(Simulated):
 class _DecentRounds(Gossip):
     "decent-dp's rounds: 1, 3, 4, 5, ...; 0 and 2 are skipped."
 
-    def send(self, bucket):
+    def send(self, bucket: GossipBucket) -> None:
         bucket.rounds = self.steps + (self.steps > 1)
         super().send(bucket)
 
     @property
-    def bytes_sent(self):
+    def bytes_sent(self) -> float:
         return messages_a_step(self.topology, self.world.rank) * self._model_bytes * self.steps
 
 # %% ../../nbs/distributed/41_simulate.ipynb #26fd9ee7
@@ -174,18 +179,18 @@ def _average(
 class SimulatedGossip(_Replicas):
     "Virtual workers that mix with their peers; messages stay in memory."
 
-    def _worker(self, model, steps_per_epoch, world):
+    def _worker(self, model: nn.Module, steps_per_epoch: int, world: World) -> Parallel:
         strategy = find_strategy(self.cfg.strategy)
         return (_DecentRounds if strategy is DecentDP else strategy)(model, self.cfg, steps_per_epoch, world)
 
-    def _train_worker(self, rank, images, labels):
+    def _train_worker(self, rank: int, images: Tensor, labels: Tensor) -> Tensor:
         worker = self.virtual[rank]
         all_first = self.cfg.precision == "fp16" or self.steps < self.cfg.full_sync_steps
         with worker.no_sync() if all_first else nullcontext():
             return worker.train_batch(images, labels)
 
     @torch.no_grad()
-    def finish(self):
+    def finish(self) -> None:
         together = self.steps <= self.cfg.full_sync_steps
         if together:
             _average([worker._gradients.of_all for worker in self.virtual])
@@ -195,37 +200,43 @@ class SimulatedGossip(_Replicas):
             for worker in self.virtual:
                 worker.land()
             for worker in self.virtual:
-                worker.another_round()
+                cast(Gossip, worker).another_round()
 
     @property
-    def bytes_sent(self):
+    def bytes_sent(self) -> float:
         return self.virtual[0].bytes_sent
 
 # %% ../../nbs/distributed/41_simulate.ipynb #90dad997
 class SimulatedMachines(SimulatedGossip):
     "Virtual machines that mix with their peers, each with several workers."
 
-    def __init__(self, model, cfg, steps_per_epoch, world):
+    def __init__(self, model: nn.Module, cfg: TrainConfig, steps_per_epoch: int, world: World):
         super().__init__(model, cfg, steps_per_epoch, world)
         self._criteria = [self.criterion] * cfg.simulate
         self._buffers = [[b.clone() for b in self.model.buffers()] for _ in range(cfg.simulate)]  # of each worker
 
     @property
-    def _replicas(self):
-        return self.cfg.simulate // self.cfg.workers_per_node, 1
+    def _each(self) -> int:
+        "Workers of a machine."
+        return cast(int, self.cfg.workers_per_node)
 
-    def _worker(self, model, steps_per_epoch, world):
-        each = self.cfg.workers_per_node
-        machine = Gossip(model, self.cfg.model_copy(update={"between": "workers", "accumulate": self.cfg.accumulate * each}), steps_per_epoch, world)
-        if self.cfg.precision == "fp16":  # the loss is divided by the workers, too, but a gradient is to overflow where a real worker's does
-            machine._gradients.scale *= each
+    @property
+    def _replicas(self) -> tuple[int, int]:
+        return self.cfg.simulate // self._each, 1
+
+    def _worker(self, model: nn.Module, steps_per_epoch: int, world: World) -> Parallel:
+        cfg = self.cfg.model_copy(update={"between": "workers", "accumulate": self.cfg.accumulate * self._each})
+        machine = Gossip(model, cfg, steps_per_epoch, world)
+        # The loss is divided by the workers, too, but a gradient is to overflow where a real worker's does.
+        if cfg.precision == "fp16":
+            machine._gradients.scale *= self._each
         return machine
 
-    def use_criteria(self, criteria):
+    def use_criteria(self, criteria: Sequence[Criterion]) -> None:
         self._criteria = criteria
 
-    def _train_worker(self, rank, images, labels):
-        each = self.cfg.workers_per_node
+    def _train_worker(self, rank: int, images: Tensor, labels: Tensor) -> Tensor:
+        each = self._each
         machine, is_last = self.virtual[rank // each], rank % each == each - 1
         all_first = self.cfg.precision == "fp16" or self.steps < self.cfg.full_sync_steps
         _copy(self._buffers[rank], list(machine.model.buffers()))
@@ -237,21 +248,21 @@ class SimulatedMachines(SimulatedGossip):
         _copy(list(machine.model.buffers()), self._buffers[rank])
         return sum(losses) * each
 
-    def take_statistics(self, model):
+    def take_statistics(self, model: nn.Module) -> None:
         super().take_statistics(model)
         for own in self._buffers:
             _copy(list(self.model.buffers()), own)
 
-    def averaged(self, batches=()):
+    def averaged(self, batches: Iterable[Tensor] = ()) -> nn.Module:
         means = [torch.stack(same).mean(0) if same[0].is_floating_point() else same[0] for same in zip(*self._buffers)]
         for machine in self.virtual:
             _copy(means, list(machine.model.buffers()))
         return super().averaged(batches)
 
-    def state_dict(self):
+    def state_dict(self) -> dict:
         return super().state_dict() | {"buffers": self._buffers}
 
-    def load_state_dict(self, state):
+    def load_state_dict(self, state: dict) -> None:
         super().load_state_dict(state)
         for own, saved in zip(self._buffers, state["buffers"]):
             _copy(saved, own)
@@ -260,26 +271,26 @@ class SimulatedMachines(SimulatedGossip):
 class Alone(Parallel):
     "A worker that exchanges nothing."
 
-    def __init__(self, model, cfg, steps_per_epoch, world):
+    def __init__(self, model: nn.Module, cfg: TrainConfig, steps_per_epoch: int, world: World):
         super().__init__(model, cfg, steps_per_epoch, world)
         self._forward = self.model
         self._optim = self.new_optimizer(list(self.model.named_parameters()))
         self._sched = self.new_scheduler(self._optim)
 
-    def finish(self):
+    def finish(self) -> None:
         if self._gradients.apply():
             self._optim.step()
         self._optim.zero_grad()
         self._sched.step()
 
     @property
-    def lr(self):
-        return self._sched.get_last_lr()[0]
+    def lr(self) -> float:
+        return float(self._sched.get_last_lr()[0])
 
-    def state_dict(self):
+    def state_dict(self) -> dict:
         return super().state_dict() | {"optimizer": self._optim.state_dict(), "scheduler": self._sched.state_dict()}
 
-    def load_state_dict(self, state):
+    def load_state_dict(self, state: dict) -> None:
         super().load_state_dict(state)
         self._optim.load_state_dict(state["optimizer"])
         self._sched.load_state_dict(state["scheduler"])
@@ -288,15 +299,15 @@ class Alone(Parallel):
 class SimulatedLocalSGD(_Replicas):
     "Virtual workers that average gradients at first, and models at every `sync_every`-th step from then on."
 
-    def _worker(self, model, steps_per_epoch, world):
+    def _worker(self, model: nn.Module, steps_per_epoch: int, world: World) -> Parallel:
         return Alone(model, self.cfg, steps_per_epoch, world)
 
-    def _train_worker(self, rank, images, labels):
+    def _train_worker(self, rank: int, images: Tensor, labels: Tensor) -> Tensor:
         with self.virtual[rank].no_sync():
             return self.virtual[rank].train_batch(images, labels)
 
     @torch.no_grad()
-    def finish(self):
+    def finish(self) -> None:
         is_local = self.steps > self.sync_steps
         if not is_local:
             _average([worker._gradients.of_all for worker in self.virtual])
@@ -305,30 +316,31 @@ class SimulatedLocalSGD(_Replicas):
             _average([[p.data for p in worker.parameters] for worker in self.virtual])
 
     @property
-    def bytes_sent(self):
+    def bytes_sent(self) -> float:
         return allreduce_bytes(self, self.workers)
 
 # %% ../../nbs/distributed/41_simulate.ipynb #3ea94761
 class SimulatedAllReduce(Simulated):
     "Equal workers that share a replica: their micro-batches are accumulated."
 
-    def __init__(self, model, cfg, steps_per_epoch, world):
+    def __init__(self, model: nn.Module, cfg: TrainConfig, steps_per_epoch: int, world: World):
         super().__init__(model, cfg, steps_per_epoch, world)
         self._rounds = cfg.wire == "bf16" or cfg.wire in ROUNDED  # each worker's gradient by itself
         change = {"wire": "fp32"} if self._rounds else {"accumulate": cfg.accumulate * cfg.simulate}
         self._one = AllReduce(self.model, cfg.model_copy(update=change), steps_per_epoch, world)
-        if cfg.precision == "fp16" and not self._rounds:  # the loss is divided by the workers, too, but a gradient is to overflow where a real worker's does
+        # The loss is divided by the workers, too, but a gradient is to overflow where a real worker's does.
+        if cfg.precision == "fp16" and not self._rounds:
             self._one._gradients.scale *= cfg.simulate
         self._buffers = [[b.clone() for b in self.model.buffers()] for _ in range(cfg.simulate)]  # of each worker
         self._sums = [torch.zeros_like(p, dtype=torch.bfloat16) for p in self.parameters] if cfg.wire == "bf16" else []
-        self._rounded = [RoundedGradients(WIRES[cfg.wire]([], cfg)) for _ in range(cfg.simulate)] if cfg.wire in ROUNDED else []
+        self._rounded = [RoundedGradients(WIRES[cfg.wire]([], cfg)) for _ in range(cfg.simulate) if cfg.wire in ROUNDED]
         self._messages: list[Tensor] = []  # of this step
         self.use_criteria([self.criterion] * cfg.simulate)
 
-    def use_criteria(self, criteria):
+    def use_criteria(self, criteria: Sequence[Criterion]) -> None:
         self._criteria = criteria
 
-    def _train_worker(self, rank, images, labels):
+    def _train_worker(self, rank: int, images: Tensor, labels: Tensor) -> Tensor:
         _copy(self._buffers[rank], list(self.model.buffers()))
         self._one.use_criteria([self._criteria[rank]])
         parts, losses = list(zip(images.chunk(self.cfg.accumulate), labels.chunk(self.cfg.accumulate))), []
@@ -341,55 +353,61 @@ class SimulatedAllReduce(Simulated):
         _copy(list(self.model.buffers()), self._buffers[rank])
         return sum(losses) * (1 if self._rounds else self.workers)
 
+    @property
+    def _grads(self) -> list[Tensor]:
+        "Of all parameters: DDP takes no model that leaves one out."
+        return [cast(Tensor, p.grad) for p in self.parameters]
+
     @torch.no_grad()
     def _round(self, rank: int) -> None:
         "Take a worker's gradient: its message, or in bf16 its share of the mean."
-        for p, total in zip(self.parameters, self._sums):
-            total.add_(p.grad.to(torch.bfloat16).div_(self.workers))
+        for gradient, total in zip(self._grads, self._sums):
+            total.add_(gradient.to(torch.bfloat16).div_(self.workers))
         if self._rounded:
-            self._messages.append(self._rounded[rank].encode(self.parameters, [p.grad for p in self.parameters]))
-        for p in self.parameters:
-            p.grad.zero_()
+            self._messages.append(self._rounded[rank].encode(self.parameters, self._grads))
+        for gradient in self._grads:
+            gradient.zero_()
 
     @torch.no_grad()
-    def finish(self):
+    def finish(self) -> None:
         if self._sums:
-            _copy(self._sums, [p.grad for p in self.parameters])
+            _copy(self._sums, self._grads)
             torch._foreach_zero_(self._sums)
         if self._rounded:
-            self._rounded[0].decode(self._messages, [p.grad for p in self.parameters])
+            self._rounded[0].decode(self._messages, self._grads)
             self._messages.clear()
         if self._rounds:
             self._one.steps += 1
             self._one.finish()
 
     @property
-    def lr(self):
+    def lr(self) -> float:
         return self._one.lr
 
     @property
-    def drifts(self):
+    def drifts(self) -> bool:
         return False
 
     @property
-    def bytes_sent(self):
+    def bytes_sent(self) -> float:
         return allreduce_bytes(self, self.workers)
 
-    def take_statistics(self, model):
+    def take_statistics(self, model: nn.Module) -> None:
         super().take_statistics(model)
         for own in self._buffers:
             _copy(list(self.model.buffers()), own)
 
-    def averaged(self, batches=()):
+    def averaged(self, batches: Iterable[Tensor] = ()) -> nn.Module:
         floating = [[b for b in own if b.is_floating_point()] for own in self._buffers]
-        _copy([torch.stack(same).mean(0) for same in zip(*floating)], [b for b in self.model.buffers() if b.is_floating_point()])
+        means = [torch.stack(same).mean(0) for same in zip(*floating)]
+        _copy(means, [b for b in self.model.buffers() if b.is_floating_point()])
         return super().averaged(batches)
 
-    def state_dict(self):
+    def state_dict(self) -> dict:
         errors = [[rounded.errors[p] for p in self.parameters if p in rounded.errors] for rounded in self._rounded]
         return super().state_dict() | {"one": self._one.state_dict(), "buffers": self._buffers, "errors": errors}
 
-    def load_state_dict(self, state):
+    def load_state_dict(self, state: dict) -> None:
         super().load_state_dict(state)
         self._one.load_state_dict(state["one"])
         for own, saved in zip(self._buffers, state["buffers"]):
@@ -397,7 +415,7 @@ class SimulatedAllReduce(Simulated):
         for rounded, errors in zip(self._rounded, state.get("errors", [])):
             rounded.errors = dict(zip(self.parameters, (error.to(self.world.device) for error in errors)))
 
-    def close(self):
+    def close(self) -> None:
         self._one.close()
 
 # %% ../../nbs/distributed/41_simulate.ipynb #1135b90f
@@ -412,7 +430,10 @@ def simulation(
         return SimulatedMachines
     if issubclass(strategy, Gossip) or strategy is DecentDP:
         return SimulatedGossip
-    raise UserError(f"train.strategy {cfg.strategy} cannot be simulated; derive it from rscd_nb.distributed.gossip.Gossip, or train with real workers: leave out --simulate.")
+    raise UserError(
+        f"train.strategy {cfg.strategy} cannot be simulated; "
+        "derive it from rscd_nb.distributed.gossip.Gossip, or train with real workers: leave out --simulate."
+    )
 
 # %% ../../nbs/distributed/41_simulate.ipynb #d89cf2ad
 def make_workers(
@@ -425,7 +446,8 @@ def make_workers(
     return (simulation(cfg) if cfg.simulate else make_parallel)(model, cfg, steps_per_epoch, world)
 
 # %% ../../nbs/distributed/41_simulate.ipynb #d060b51e
-MOMENTS = {"sgd": 1, "adam": 2, "adamw": 2, "accum-adam": 3, "accum-adamw": 3}  # tensors of the model's size that an optimizer keeps
+# Tensors of the model's size that an optimizer keeps.
+MOMENTS = {"sgd": 1, "adam": 2, "adamw": 2, "accum-adam": 3, "accum-adamw": 3}
 
 
 def memory_needed(
@@ -443,7 +465,8 @@ def memory_needed(
     per_node = cfg.workers_per_node or n
     if kind is SimulatedMachines:
         n, per_node = n // per_node, 1
-    engine = strategy if issubclass(strategy := find_strategy(cfg.strategy), Gossip) else Gossip  # which simulates decent-dp, too
+    strategy = find_strategy(cfg.strategy)
+    engine = strategy if issubclass(strategy, Gossip) else Gossip  # which simulates decent-dp, too
     wire, zeros = find_wire(cfg.wire)(pieces, cfg), torch.zeros(size)
     message = wire.encode(zeros, wire.initial_state(zeros, 2, 0), 0).nbytes
     groups = engine.groups_of(engine.topology_of(cfg, n, per_node), 0)
@@ -458,10 +481,11 @@ def free_memory(
     "Memory that is free for this process."
     if device.type == "cuda":
         return torch.cuda.mem_get_info(device)[0]
-    free = int(re.search(r"MemAvailable:\s+(\d+)", Path("/proc/meminfo").read_text())[1]) * 1024
+    free = int(re.findall(r"MemAvailable:\s+(\d+)", Path("/proc/meminfo").read_text())[0]) * 1024
     limit, used = (Path("/sys/fs/cgroup/memory." + name) for name in ("max", "current"))
     if limit.is_file() and (text := limit.read_text().strip()) != "max":
-        cached = int(re.search(r"^inactive_file (\d+)", limit.with_name("memory.stat").read_text(), re.MULTILINE)[1])  # given back when it is needed
+        stat = limit.with_name("memory.stat").read_text()
+        cached = int(re.findall(r"^inactive_file (\d+)", stat, re.MULTILINE)[0])  # given back when it is needed
         free = min(free, int(text) - int(used.read_text()) + cached)
     return free
 
@@ -474,5 +498,9 @@ def check_memory(
     "Refuse what does not fit."
     needed, free = memory_needed(model, cfg) / 1e9, free_memory(device) / 1e9
     if needed > 0.9 * free:
-        raise UserError(f"{cfg.simulate} simulated workers need {needed:.1f} GB, and {free:.1f} GB are free; simulate fewer, or choose a smaller model, a wire without state (fp32, bf16, lowrank), or a topology with fewer peers.")
-    return f"{cfg.simulate} simulated workers in one process; their state needs {needed:.2f} GB of {free:.1f} GB that are free. Their times mean nothing."
+        raise UserError(
+            f"{cfg.simulate} simulated workers need {needed:.1f} GB, and {free:.1f} GB are free; simulate fewer, "
+            "or choose a smaller model, a wire without state (fp32, bf16, lowrank), or a topology with fewer peers."
+        )
+    needs = f"{needed:.2f} GB of {free:.1f} GB that are free"
+    return f"{cfg.simulate} simulated workers in one process; their state needs {needs}. Their times mean nothing."

@@ -8,9 +8,9 @@ __all__ = ['STRATEGIES', 'find_strategy', 'check_strategy', 'make_parallel']
 # %% ../../nbs/distributed/39_strategies.ipynb #ebd299bb
 from torch import nn
 
-from .allreduce import AllReduce
 from ..config import TrainConfig
 from ..core import UserError, find
+from .allreduce import AllReduce
 from .decentdp import DecentDP
 from .diloco import DiLoCo
 from .gossip import Gossip
@@ -19,7 +19,12 @@ from .topology import TOPOLOGIES
 from .wire import find_wire
 from .world import World
 
-STRATEGIES: dict[str, type[Parallel]] = {"allreduce": AllReduce, "decent-dp": DecentDP, "gossip": Gossip, "diloco": DiLoCo}
+STRATEGIES: dict[str, type[Parallel]] = {
+    "allreduce": AllReduce,
+    "decent-dp": DecentDP,
+    "gossip": Gossip,
+    "diloco": DiLoCo,
+}
 
 # %% ../../nbs/distributed/39_strategies.ipynb #e2f61e79
 def find_strategy(
@@ -28,7 +33,10 @@ def find_strategy(
     "A strategy's class."
     strategy = find("train.strategy", name, STRATEGIES)
     if not (isinstance(strategy, type) and issubclass(strategy, Parallel)):
-        raise UserError(f"train.strategy {name} is not a subclass of rscd_nb.distributed.parallel.Parallel; derive your class from it, or from rscd_nb.distributed.gossip.Gossip.")
+        raise UserError(
+            f"train.strategy {name} is not a subclass of rscd_nb.distributed.parallel.Parallel; "
+            "derive your class from it, or from rscd_nb.distributed.gossip.Gossip."
+        )
     return strategy
 
 # %% ../../nbs/distributed/39_strategies.ipynb #eab97b2f
@@ -49,7 +57,7 @@ def make_parallel(
     steps_per_epoch: int,  # for the schedule
     world: World,  # this process among the workers
 ) -> Parallel:
-    "The configured strategy around a model. A worker alone sends nothing: where a strategy needs two workers, All-Reduce takes its place."
+    "The configured strategy around a model; All-Reduce for a worker alone, where the strategy needs two."
     strategy = find_strategy(cfg.strategy)
     if world.size < strategy.min_workers:
         return AllReduce(model, cfg, steps_per_epoch, world)

@@ -8,17 +8,22 @@ __all__ = ['TOPOLOGIES', 'Topology', 'make_topology', 'draw_rounds', 'mix_only']
 # %% ../../nbs/distributed/30_topology.ipynb #6cbcf412
 import math
 import os
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from functools import reduce
+from typing import TYPE_CHECKING
 
 import numpy as np
 
 from ..core import UserError, find, is_own
 
+if TYPE_CHECKING:
+    from matplotlib.axes import Axes
+
 # %% ../../nbs/distributed/30_topology.ipynb #f313b8fb
 @dataclass(frozen=True)
 class Topology:
     "A periodic sequence of meetings."
+
     name: str  # what it is called
     world_size: int  # workers
     rounds: tuple[tuple[tuple[int, ...], ...], ...]  # rounds[t % len(rounds)] divides the ranks into groups
@@ -57,44 +62,53 @@ class Topology:
 
     def period_matrix(self) -> np.ndarray:  # (world_size, world_size)
         "Product of the mixing matrices of a whole period."
-        return reduce(lambda product, t: self.mixing_matrix(t) @ product, range(len(self.rounds)), np.eye(self.world_size))
+        product = np.eye(self.world_size)
+        for t in range(len(self.rounds)):
+            product = self.mixing_matrix(t) @ product
+        return product
 
     def spectral_gap(self) -> float:  # in [0, 1]; 1: consensus is reached exactly
-        "1 - (second-largest singular value of the period)^(1/period): after a period the distance to the mean is at most (1 - gap)^period times what it was (Boyd et al. 2006)."
+        "1 - (second-largest singular value of the period)^(1/period)."
         deviation = self.period_matrix() - 1 / self.world_size
         return float(1 - np.linalg.norm(deviation, 2).clip(0, 1) ** (1 / len(self.rounds)))
 
 # %% ../../nbs/distributed/30_topology.ipynb #ef187f28
+_Rounds = list[list[tuple[int, ...]]]  # of each round the groups of ranks
+
+
 def _bit_pairs(n: int, bit: int) -> list[tuple[int, int]]:
     "Pairs of numbers below n that differ in one bit."
     return [(i, i + 2**bit) for i in range(n) if not i & 2**bit]
 
 
-def _complete(n: int, per_node: int):
+def _complete(n: int, per_node: int) -> _Rounds:
     return [[tuple(range(n))]]
 
 
-def _matching(n: int, order) -> list[tuple[int, ...]]:
+def _matching(n: int, order: np.ndarray) -> list[tuple[int, ...]]:
     "Neighbours in the given order are paired; the last of an odd number stays alone."
     return [tuple(sorted(int(i) for i in order[k : k + 2])) for k in range(0, n, 2)]
 
 
-def _ring(n: int, per_node: int):
+def _ring(n: int, per_node: int) -> _Rounds:
     return [_matching(n, np.roll(range(n), -t)) for t in range(n if n % 2 else 2)]
 
 
-def _exp(n: int, largest: int, name: str):
+def _exp(n: int, largest: int, name: str) -> _Rounds:
     "Groups of at most `largest` ranks, a power of two, that differ in some bits; other bits in each round."
     if n & (n - 1):
         below = 2 ** (n.bit_length() - 1)
-        raise UserError(f"topology {name} needs 2, 4, 8, 16, ... workers, not {n}; use {below} or {2 * below} workers, or topology hyper-hypercube or ring.")
+        raise UserError(
+            f"topology {name} needs 2, 4, 8, 16, ... workers, not {n}; "
+            f"use {below} or {2 * below} workers, or topology hyper-hypercube or ring."
+        )
     sizes = []
     while (left := n // math.prod(sizes)) > 1:
         sizes.append(min(largest, left))
     return _by_digit(n, sizes)
 
 
-def _by_digit(n: int, sizes: list[int]):
+def _by_digit(n: int, sizes: list[int]) -> _Rounds:
     "A round for each digit of a rank, in the mixed radix `sizes`: groups of ranks that differ in it alone."
     rounds, stride = [], 1
     for size in sizes:
@@ -103,19 +117,22 @@ def _by_digit(n: int, sizes: list[int]):
     return rounds
 
 
-def _one_peer_exp(n: int, per_node: int):
+def _one_peer_exp(n: int, per_node: int) -> _Rounds:
     return _exp(n, 2, "one-peer-exp")
 
 
-def _three_peer_exp(n: int, per_node: int):
+def _three_peer_exp(n: int, per_node: int) -> _Rounds:
     return _exp(n, 4, "three-peer-exp")
 
 # %% ../../nbs/distributed/30_topology.ipynb #33b6aded
-def _alternating_exp_ring(n: int, per_node: int):
+def _alternating_exp_ring(n: int, per_node: int) -> _Rounds:
     nodes = n // per_node
     if nodes < 2 or nodes & (nodes - 1) or per_node < 2:
         fits = f"2, 4, 8, ... nodes with at least 2 workers each, not {nodes} node{'s' * (nodes > 1)} of {per_node}"
-        raise UserError(f"topology alternating-exp-ring needs {fits}; use one-peer-exp, or set train.workers_per_node to try it on one machine.")
+        raise UserError(
+            f"topology alternating-exp-ring needs {fits}; "
+            "use one-peer-exp, or set train.workers_per_node to try it on one machine."
+        )
     inside = [tuple(range(i * per_node, (i + 1) * per_node)) for i in range(nodes)]
     rounds, turn = [], 0
     for bit in range(nodes.bit_length() - 1):
@@ -129,7 +146,7 @@ def _alternating_exp_ring(n: int, per_node: int):
     return rounds
 
 # %% ../../nbs/distributed/30_topology.ipynb #b77671ea
-def _random_matching(n: int, per_node: int):
+def _random_matching(n: int, per_node: int) -> _Rounds:
     rng = np.random.default_rng(n)
     return [_matching(n, rng.permutation(n)) for _ in range(64)]
 
@@ -144,27 +161,45 @@ def _prime_factors(n: int) -> list[int]:  # the largest first
     return factors[::-1]
 
 
-def _hyper_hypercube(n: int, per_node: int):
+def _hyper_hypercube(n: int, per_node: int) -> _Rounds:
     return _by_digit(n, _prime_factors(n))
 
 # %% ../../nbs/distributed/30_topology.ipynb #1edb1dc6
-TOPOLOGIES = {"complete": _complete, "ring": _ring, "one-peer-exp": _one_peer_exp, "three-peer-exp": _three_peer_exp, "alternating-exp-ring": _alternating_exp_ring, "random-matching": _random_matching, "hyper-hypercube": _hyper_hypercube}
+TOPOLOGIES = {
+    "complete": _complete,
+    "ring": _ring,
+    "one-peer-exp": _one_peer_exp,
+    "three-peer-exp": _three_peer_exp,
+    "alternating-exp-ring": _alternating_exp_ring,
+    "random-matching": _random_matching,
+    "hyper-hypercube": _hyper_hypercube,
+}
 
 # %% ../../nbs/distributed/30_topology.ipynb #155474d5
-def _own_rounds(name: str, function, n: int, per_node: int) -> list:
+def _own_rounds(name: str, function: Callable, n: int, per_node: int) -> _Rounds:
     "The rounds that a user's function returns."
-    called = name.rpartition(":")[2]
+    call = f"{name.rpartition(':')[2]}({n}, {per_node})"
+
+    def draw() -> _Rounds:
+        return [[tuple(sorted(map(int, group))) for group in groups if len(group)] for groups in function(n, per_node)]
+
     try:
-        rounds, again = ([[tuple(sorted(int(i) for i in group)) for group in groups if len(group)] for groups in function(n, per_node)] for _ in range(2))
+        rounds, again = draw(), draw()
     except UserError:
         raise
     except Exception as e:
-        raise UserError(f"topology {name}: {called}({n}, {per_node}) must return a list of rounds, each a list of groups of ranks, but: {e}.") from None
+        raise UserError(
+            f"topology {name}: {call} must return a list of rounds, each a list of groups of ranks, but: {e}."
+        ) from None
     if again != rounds:
-        raise UserError(f"topology {name}: {called}({n}, {per_node}) returns other groups every time, but every worker calls it for itself; draw them with a fixed seed, as from numpy.random.default_rng(0).")
+        raise UserError(
+            f"topology {name}: {call} returns other groups every time, but every worker calls it for itself; "
+            "draw them with a fixed seed, as from numpy.random.default_rng(0)."
+        )
     wrong = [t for t, groups in enumerate(rounds) if sorted(i for group in groups for i in group) != list(range(n))]
     if wrong or not rounds:
-        raise UserError(f"topology {name}: every round must hold every rank from 0 to {n - 1} once, but {f'round {wrong[0]} is {rounds[wrong[0]]}' if wrong else 'there is none'}.")
+        found = f"round {wrong[0]} is {rounds[wrong[0]]}" if wrong else "there is none"
+        raise UserError(f"topology {name}: every round must hold every rank from 0 to {n - 1} once, but {found}.")
     return rounds
 
 # %% ../../nbs/distributed/30_topology.ipynb #470163b7
@@ -178,15 +213,18 @@ def make_topology(
     if world_size == 1:
         return Topology(name, 1, (((0,),),))
     if world_size % per_node:
-        raise UserError(f"topology {name} needs nodes of equal size, but {world_size} workers do not divide into nodes of {per_node}.")
+        raise UserError(
+            f"topology {name} needs nodes of equal size, "
+            f"but {world_size} workers do not divide into nodes of {per_node}."
+        )
     rounds = _own_rounds(name, function, world_size, per_node) if is_own(name) else function(world_size, per_node)
     return Topology(os.path.basename(name), world_size, tuple(tuple(map(tuple, groups)) for groups in rounds))
 
 # %% ../../nbs/distributed/30_topology.ipynb #f353f0c2
 def draw_rounds(
     topology: Topology,  # what to draw
-    axes=None,  # one matplotlib axes per round; None: a new row
-):
+    axes: Sequence["Axes"] | np.ndarray | None = None,  # one matplotlib axes per round; None: a new row
+) -> Sequence["Axes"] | np.ndarray:
     "Draw the meetings of one period; returns the axes."
     import matplotlib.pyplot as plt
 
@@ -201,9 +239,10 @@ def draw_rounds(
                 for j in group:
                     if i < j:
                         ax.plot(x[[i, j]], y[[i, j]], color=plt.cm.tab10(k % 10), lw=1.5, zorder=1)
-        ax.scatter(x, y, s=min(170, 1200 / n), color="white", edgecolors="0.3", zorder=2)  # of many workers small, so that edges can be seen between them
+        area = min(170, 1200 / n)  # of many workers small, so that edges can be seen between them
+        ax.scatter(x, y, s=area, color="white", edgecolors="0.3", zorder=2)
         for i in range(n):
-            ax.text(x[i], y[i], i, ha="center", va="center", fontsize=8 if n <= 8 else 6, zorder=3, color="black")
+            ax.text(x[i], y[i], str(i), ha="center", va="center", fontsize=8 if n <= 8 else 6, zorder=3, color="black")
         ax.set_title(f"step {t}" if len(rounds) > 1 else "every step", fontsize=9)
         ax.set(xlim=(-1.3, 1.3), ylim=(-1.3, 1.3), aspect="equal")
         ax.axis("off")
@@ -213,7 +252,7 @@ def draw_rounds(
 def mix_only(
     topology: Topology,  # who meets whom
     steps: int,  # to take
-    noise: float = 0.0,  # standard deviation of what every worker adds on its own between two steps; 1 is the spread at the start
+    noise: float = 0.0,  # standard deviation of what each worker adds between two steps; 1 is the spread at the start
     dim: int = 64,  # numbers in an opinion; more only make the curve smoother
     seed: int = 0,  # of the first opinions, and of the noise
 ) -> np.ndarray:  # (steps + 1,), root mean squared distance to the mean, 1 at step 0

@@ -9,7 +9,7 @@ __all__ = ['BLOCK', 'CHUNK', 'WIRES', 'Piece', 'lay_out', 'in_memory_order', 'Wi
 # %% ../../nbs/distributed/31_wire.ipynb #fe86571f
 import math
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 import numpy as np
@@ -26,6 +26,7 @@ BLOCK = 128  # weights that share a scale
 @dataclass(frozen=True)
 class Piece:
     "A parameter's place in a flat tensor, and its shape as a matrix."
+
     start: int  # of its elements in the flat tensor
     rows: int  # of the matrix
     columns: int  # 1 for vectors
@@ -44,7 +45,7 @@ class Piece:
 
 # %% ../../nbs/distributed/31_wire.ipynb #4a761d7c
 def lay_out(
-    params: list[Tensor],  # in any order
+    params: Sequence[Tensor],  # in any order
 ) -> tuple[list[Piece], int]:  # their places, and the size of the flat tensor
     "Places for parameters, one after the other, each at the start of a block."
     pieces, start = [], 0
@@ -170,7 +171,7 @@ class Quantized(Wire):
     bits: int  # of a code
     middle: float  # the code of no change
 
-    def initial_state(self, x, members, seed):
+    def initial_state(self, x: Tensor, members: int, seed: int) -> list[Tensor]:
         return [x.clone() for _ in range(members)]
 
     def scale(
@@ -197,7 +198,7 @@ class Quantized(Wire):
         return message[:codes].view(-1, width), message[codes:].view(torch.bfloat16).view(-1, 1)
 
     @torch.no_grad()
-    def encode(self, x, state, me, out=None):
+    def encode(self, x: Tensor, state: list[Tensor], me: int, out: Tensor | None = None) -> Tensor:
         message = _reuse(out, len(x) // BLOCK * (BLOCK * self.bits // 8 + 2), torch.uint8, x)
         codes, scales = self._parts(message)
         if x.device.type == "cpu" and (loops := self._loops()):
@@ -223,7 +224,7 @@ class Quantized(Wire):
         known.view(-1, BLOCK).addcmul_(change, scale)
 
     @torch.no_grad()
-    def mix(self, x, messages, state, me):
+    def mix(self, x: Tensor, messages: list[Tensor], state: list[Tensor], me: int) -> None:
         for j, message in enumerate(messages):
             if j == me:
                 continue
@@ -237,7 +238,7 @@ class Quantized(Wire):
             self.mix_in_operations(x, mine, theirs, codes, scales, share)
 
     @torch.no_grad()
-    def add(self, total, message, share):
+    def add(self, total: Tensor, message: Tensor, share: float) -> None:
         codes, scales = self._parts(message)
         chunks = _chunks(total)
         nothing, carried = (torch.zeros_like(total[chunks[0]]) for _ in range(2))
@@ -272,13 +273,13 @@ class _Linear(Quantized):
 
     levels: int  # steps up, and down
 
-    def scale(self, change):
+    def scale(self, change: Tensor) -> Tensor:
         return change.abs().amax(1, keepdim=True).div_(self.levels)
 
-    def snap(self, change):
+    def snap(self, change: Tensor) -> Tensor:
         return change.round_()
 
-    def _loops(self):
+    def _loops(self) -> tuple[Callable, Callable]:
         return _compiled(self.bits, self.middle, self.levels)
 
 
@@ -304,15 +305,15 @@ class Int2(Quantized):
     bits = 2
     middle = 1.5
 
-    def scale(self, change):
-        # For normally distributed changes the best unit is their standard deviation (Max 1960), which is 1.25 times their mean size.
-        # The mean size is safe where a few large values stand out, too: the error stays smaller than the change.
+    def scale(self, change: Tensor) -> Tensor:
+        # For normally distributed changes the best unit is their standard deviation (Max 1960): 1.25 times their mean
+        # size. That is safe where a few large values stand out, too: the error stays smaller than the change.
         return change.abs().mean(1, keepdim=True).mul_(1.25)
 
-    def snap(self, change):
+    def snap(self, change: Tensor) -> Tensor:
         return change.floor_().clamp_(-2, 1).add_(0.5)
 
-    def _loops(self):
+    def _loops(self) -> tuple[Callable, Callable]:
         return _compiled(self.bits, self.middle, None)
 
 # %% ../../nbs/distributed/31_wire.ipynb #59da6d61
@@ -322,26 +323,28 @@ class LowRank(Wire):
     sums = False
     pairs_only = True
 
-    def __init__(self, pieces, cfg):
+    def __init__(self, pieces: list[Piece], cfg: TrainConfig):
         super().__init__(pieces, cfg)
         r = cfg.wire_rank
         self.matrices = [p for p in pieces if r * (p.rows + p.columns) < p.numel]
         self.rest = [p for p in pieces if p not in self.matrices]
 
-    def initial_state(self, x, members, seed):
-        draw = [torch.Generator().manual_seed(seed) for _ in self.matrices]  # a matrix's basis must not depend on what else is in the bucket
-        bases = [torch.linalg.qr(torch.randn(p.columns, self.cfg.wire_rank, generator=g))[0] for p, g in zip(self.matrices, draw)]
-        return [torch.zeros((), dtype=torch.int64)] + [b.to(x.device) for b in bases]
+    def initial_state(self, x: Tensor, members: int, seed: int) -> list[Tensor]:
+        # A generator for each: a matrix's basis must not depend on what else is in the bucket.
+        draw = [torch.Generator().manual_seed(seed) for _ in self.matrices]
+        drawn = [torch.randn(p.columns, self.cfg.wire_rank, generator=g) for p, g in zip(self.matrices, draw)]
+        return [torch.zeros((), dtype=torch.int64)] + [torch.linalg.qr(matrix)[0].to(x.device) for matrix in drawn]
 
     def _shapes(self, phase: int) -> list[tuple[int, int]]:
-        return [(p.columns if phase else p.rows, self.cfg.wire_rank) for p in self.matrices] + [(p.rows, p.columns) for p in self.rest]
+        thin = [(p.columns if phase else p.rows, self.cfg.wire_rank) for p in self.matrices]
+        return thin + [(p.rows, p.columns) for p in self.rest]
 
     def _split(self, message: Tensor, phase: int) -> list[Tensor]:
         shapes = self._shapes(phase)
         return [part.view(shape) for part, shape in zip(message.split([math.prod(s) for s in shapes]), shapes)]
 
     @torch.no_grad()
-    def encode(self, x, state, me, out=None):
+    def encode(self, x: Tensor, state: list[Tensor], me: int, out: Tensor | None = None) -> Tensor:
         phase, bases = int(state[0]), state[1:]
         message = _reuse(out, sum(math.prod(s) for s in self._shapes(phase)), torch.float32, x)
         for out, p, basis in zip(self._split(message, phase), self.matrices, bases):
@@ -351,7 +354,7 @@ class LowRank(Wire):
         return message
 
     @torch.no_grad()
-    def mix(self, x, messages, state, me):
+    def mix(self, x: Tensor, messages: list[Tensor], state: list[Tensor], me: int) -> None:
         phase, bases = int(state[0]), state[1:]
         lower, higher = (self._split(m, phase) for m in messages)
         towards = 0.5 if me == 0 else -0.5
@@ -389,16 +392,16 @@ class TopK(Wire):
     chunk = 4096  # weights among which the largest are found; a position has 12 bits
     share = 2  # weights sent of each block of BLOCK
 
-    def __init__(self, pieces, cfg):
+    def __init__(self, pieces: list[Piece], cfg: TrainConfig):
         super().__init__(pieces, cfg)
-        ends = [math.ceil((p.start + p.numel) / BLOCK) * BLOCK for p in pieces]
-        self.sizes = [min(self.chunk, end - at) for p, end in zip(pieces, ends) for at in range(p.start, end, self.chunk)]
+        spans = [(p.start, math.ceil((p.start + p.numel) / BLOCK) * BLOCK) for p in pieces]
+        self.sizes = [min(self.chunk, end - at) for start, end in spans for at in range(start, end, self.chunk)]
         self.kept = torch.tensor(self.sizes) // BLOCK * self.share  # of each chunk
         starts = torch.tensor(self.sizes).cumsum(0) - torch.tensor(self.sizes)
         self.starts = starts.repeat_interleave(self.kept)  # of the chunk of each weight that is sent
 
     @torch.no_grad()
-    def encode(self, x, state, me, out=None):
+    def encode(self, x: Tensor, state: list[Tensor], me: int, out: Tensor | None = None) -> Tensor:
         kept = self.kept.to(x.device)
         rows = nn.utils.rnn.pad_sequence(x.abs().split(self.sizes), batch_first=True, padding_value=-1.0)
         largest = rows.topk(min(int(kept.max()), rows.shape[1]))
@@ -410,10 +413,11 @@ class TopK(Wire):
         means = [(size * part).sum(1) / part.sum(1).clamp(min=1) for part in (sent & ~above, above)]
         codes = above[sent].long() + 2 * (x[where] < 0)
         codes = nn.functional.pad(codes, (0, -len(codes) % 4))
-        return torch.cat([torch.stack(means, 1).bfloat16().view(-1).view(torch.uint8), _packed(positions, 12), _packed(codes, 2)])
+        sizes = torch.stack(means, 1).bfloat16().view(-1).view(torch.uint8)
+        return torch.cat([sizes, _packed(positions, 12), _packed(codes, 2)])
 
     @torch.no_grad()
-    def add(self, total, message, share):
+    def add(self, total: Tensor, message: Tensor, share: float) -> None:
         n, chunks = len(self.starts), len(self.sizes)
         means, positions, codes = message.split([4 * chunks, n * 12 // 8, math.ceil(n / 4)])
         codes, kept = _unpacked(codes, 2)[:n], self.kept.to(total.device)
@@ -431,5 +435,7 @@ def find_wire(
     "A wire's class."
     wire = find("train.wire", name, WIRES)
     if not (isinstance(wire, type) and issubclass(wire, Wire)):
-        raise UserError(f"train.wire {name} is not a subclass of rscd_nb.distributed.wire.Wire; derive your class from it.")
+        raise UserError(
+            f"train.wire {name} is not a subclass of rscd_nb.distributed.wire.Wire; derive your class from it."
+        )
     return wire

@@ -14,6 +14,7 @@ import platform
 import re
 import threading
 import time
+from collections.abc import Generator
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
@@ -36,14 +37,16 @@ def pick_device(
     "The device of a worker: a GPU, which others share if there are more workers than GPUs, or the CPU."
     gpus = torch.cuda.device_count() if gpus is None else gpus
     if device == "cuda" and gpus == 0:
-        raise UserError("train.device is 'cuda' but torch sees no GPU; set train.device=auto or check the driver with nvidia-smi.")
+        raise UserError(
+            "train.device is 'cuda' but torch sees no GPU; set train.device=auto or check the driver with nvidia-smi."
+        )
     if device == "cpu" or gpus == 0:
         return torch.device("cpu")
     return torch.device("cuda", local_rank % gpus)
 
 
 def _runs_on(capability: tuple[int, int], built_for: list[str]) -> bool:
-    "Tell whether a GPU of this compute capability executes code built for others: `sm_86` runs on itself and on later ones of its generation, `compute_90` is compiled for any that is not older."
+    "Tell whether a GPU of this compute capability executes code built for others."
     for name in built_for:
         kind, _, number = name.partition("_")
         if kind not in ("sm", "compute"):  # AMD's names
@@ -58,25 +61,29 @@ def _runs_on(capability: tuple[int, int], built_for: list[str]) -> bool:
 def _check_gpu(device: torch.device) -> None:
     "See that torch and the driver can use a GPU, in the process that will; raises UserError."
     this = f"torch {torch.__version__} for CUDA {torch.version.cuda}"
-    other = "install a torch for this machine's CUDA and GPU (https://pytorch.org/get-started/previous-versions), or set train.device=cpu."
+    versions = "https://pytorch.org/get-started/previous-versions"
+    other = f"install a torch for this machine's CUDA and GPU ({versions}), or set train.device=cpu."
     try:
         capability, name = torch.cuda.get_device_capability(device), torch.cuda.get_device_name(device)
     except (AssertionError, RuntimeError) as e:
-        raise UserError(f"{this} cannot use the GPU of {platform.node()} ({str(e).splitlines()[0].rstrip('.')}); update the driver, or {other}") from None
+        gpu = f"GPU of {platform.node()} ({str(e).splitlines()[0].rstrip('.')})"
+        raise UserError(f"{this} cannot use the {gpu}; update the driver, or {other}") from None
     if not _runs_on(capability, torch.cuda.get_arch_list()):
-        raise UserError(f"{this} has no code for the {name} of {platform.node()} (compute capability {'.'.join(map(str, capability))}); {other}")
+        gpu = f"{name} of {platform.node()} (compute capability {'.'.join(map(str, capability))})"
+        raise UserError(f"{this} has no code for the {gpu}; {other}")
 
 # %% ../../nbs/distributed/32_world.ipynb #4ffb7c96
 @dataclass(frozen=True)
 class World:
     "This process among the workers."
+
     rank: int  # of this worker, over all nodes
     size: int  # workers on all nodes
     local_rank: int  # of this worker on its node
     local_size: int  # workers on this node
     device: torch.device  # where it computes
     shares_gpu: bool = False  # True if this node has more workers than GPUs
-    mailbox: dict | None = field(default=None, compare=False)  # messages between simulated workers, who share a process; None: a real worker
+    mailbox: dict | None = field(default=None, compare=False)  # messages between simulated workers; None: a real one
 
     @property
     def folder_ranks(self) -> range:
@@ -102,7 +109,8 @@ class World:
         where = pick_device(device, local_rank)
         if where.type == "cuda":
             _check_gpu(where)
-        return cls(rank, size, local_rank, local_size, where, where.type == "cuda" and local_size > torch.cuda.device_count())
+        shares_gpu = where.type == "cuda" and local_size > torch.cuda.device_count()
+        return cls(rank, size, local_rank, local_size, where, shares_gpu)
 
 # %% ../../nbs/distributed/32_world.ipynb #621c5681
 def workers_may_change() -> bool:
@@ -110,15 +118,21 @@ def workers_may_change() -> bool:
     return bool(os.environ.get("RSCD_ELASTIC"))
 
 # %% ../../nbs/distributed/32_world.ipynb #8865f404
-def _backend(store, world: World) -> str:  # the same on all workers; raises UserError
+def _backend(store: dist.Store, world: World) -> str:  # the same on all workers; raises UserError
     "NCCL if each worker has a GPU of its own; gloo between CPUs, and where workers share a GPU, which NCCL refuses."
     store.set(f"computes-on/{world.rank}", "a shared GPU" if world.shares_gpu else world.device.type)
     on = [store.get(f"computes-on/{rank}").decode() for rank in range(world.size)]
     if "cpu" in on and set(on) != {"cpu"}:
         without = ", ".join(str(rank) for rank, kind in enumerate(on) if kind == "cpu")
-        raise UserError(f"workers {without} compute on the CPU and the others on GPUs; see with nvidia-smi why those nodes show none, or set train.device=cpu.")
+        raise UserError(
+            f"workers {without} compute on the CPU and the others on GPUs; "
+            "see with nvidia-smi why those nodes show none, or set train.device=cpu."
+        )
     if "a shared GPU" in on and world.rank == 0:
-        logger.warning("there are more workers than GPUs: workers that share one talk over gloo, through main memory. That is for trying things out; its times mean nothing")
+        logger.warning(
+            "there are more workers than GPUs: workers that share one talk over gloo, through main memory. "
+            "That is for trying things out; its times mean nothing"
+        )
     return "nccl" if set(on) == {"cuda"} else "gloo"
 
 # %% ../../nbs/distributed/32_world.ipynb #e63d14cc
@@ -132,9 +146,9 @@ def patience(
 
 def message_timeout(
     timeout: float,  # as for `patience`
-    backend: str,  # gloo, nccl
+    backend: str | None,  # gloo, nccl
 ) -> timedelta:
-    "The time that a message may take. A worker does not wait for NCCL's itself: torch's watchdog does, and kills the worker. So NCCL has all the time, and gloo, over which workers ask each other whether to stop, speaks first."
+    "The time that a message may take: with gloo a share of the whole, with NCCL all of it."
     return patience(timeout)[0] if backend == "gloo" else timedelta(seconds=timeout)
 
 # %% ../../nbs/distributed/32_world.ipynb #90836862
@@ -147,10 +161,14 @@ class PeerSilent(UserError):
 
 # %% ../../nbs/distributed/32_world.ipynb #052bc233
 _TIMED_OUT = re.compile("time(d|r)?[ -]?out", re.IGNORECASE)  # gloo's, NCCL's and the store's words
-CLOSED = re.compile("(connection|socket)[^.]* (closed|reset|refused)|broken pipe|remote process exited|ncclRemoteError|failed to recv|no route to host", re.IGNORECASE)
+CLOSED = re.compile(
+    "(connection|socket)[^.]* (closed|reset|refused)|broken pipe|remote process exited|ncclRemoteError"
+    "|failed to recv|no route to host",
+    re.IGNORECASE,
+)
 
 
-def _silent(store, world: World, seconds: float) -> list[int]:
+def _silent(store: dist.Store, world: World, seconds: float) -> list[int]:
     "The ranks that do not say within so many seconds that they, too, have given up waiting."
     time.sleep(seconds)
     return [rank for rank in range(world.size) if not store.check([f"gave-up/{rank}"])]
@@ -160,17 +178,27 @@ def _why_silent(silent: list[int], wait: timedelta) -> PeerSilent:
     "The sentence for workers that did not answer; for none, if all of them waited."
     seconds = f"{wait.total_seconds():.0f} s"
     if not silent:
-        return PeerSilent(f"every worker waited {seconds} for a message of another, so the run ended; see to the network between the nodes, or raise train.timeout if it was only slow.")
+        return PeerSilent(
+            f"every worker waited {seconds} for a message of another, so the run ended; "
+            "see to the network between the nodes, or raise train.timeout if it was only slow."
+        )
     who = f"worker{'s' * (len(silent) > 1)} {', '.join(map(str, silent))}"
-    return PeerSilent(f"no answer from {who} for {seconds}, so the run ended; look at the end of that worker's log, or raise train.timeout if it was only slow.")
+    return PeerSilent(
+        f"no answer from {who} for {seconds}, so the run ended; "
+        "look at the end of that worker's log, or raise train.timeout if it was only slow."
+    )
 
 
-def why_no_message(error: RuntimeError, store, world: World, wait: timedelta, naming: float, heartbeat: "Heartbeat") -> UserError | None:
+def why_no_message(
+    error: RuntimeError, store: dist.Store, world: World, wait: timedelta, naming: float, heartbeat: "Heartbeat"
+) -> UserError | None:
     "The sentence for a failed message; None if it failed for a reason that is not another worker's."
     timed_out = bool(_TIMED_OUT.search(str(error)))
     if not timed_out and not CLOSED.search(str(error)):
         return None
-    lost = PeerLost("the connection to another worker broke: that worker, or its node, has ended; the end of its log may say why.")
+    lost = PeerLost(
+        "the connection to another worker broke: that worker, or its node, has ended; the end of its log may say why."
+    )
     try:
         store.set(f"gave-up/{world.rank}", "")
         if timed_out:
@@ -183,7 +211,12 @@ def why_no_message(error: RuntimeError, store, world: World, wait: timedelta, na
                 return lost
         silent = _silent(store, world, naming)
         if timed_out and heartbeat.pause > wait.total_seconds() / 2:
-            store.compare_set("verdict", "", f"the workers were stopped for {heartbeat.pause:.0f} s, and messages under way may take {wait.total_seconds():.0f} s, so the run ended; start it again, and it goes on from its newest checkpoint.")
+            verdict = (
+                f"the workers were stopped for {heartbeat.pause:.0f} s, "
+                f"and messages under way may take {wait.total_seconds():.0f} s, so the run ended; "
+                "start it again, and it goes on from its newest checkpoint."
+            )
+            store.compare_set("verdict", "", verdict)
         return PeerSilent(store.get("verdict").decode()) if store.check(["verdict"]) else _why_silent(silent, wait)
     except RuntimeError:  # the store ends with its launcher
         return lost
@@ -201,6 +234,7 @@ def note_progress() -> None:
 @dataclass
 class _Peer:
     "What is known of a worker; times are those of the thread's own clock."
+
     points: int = -1  # that it has passed; -1: it has not come yet
     beats: int = 0  # of its thread
     in_front: float = 0.0  # when it last moved, or was behind nobody
@@ -232,7 +266,7 @@ class Heartbeat(threading.Thread):
         self.start()
         return self
 
-    def __exit__(self, kind: type | None, *_) -> None:
+    def __exit__(self, kind: type | None, *_: object) -> None:
         self._over.set()
         self.join(2 * self.interval)  # a thread that Python finds at its end may bring it down
         if kind is None:
@@ -299,14 +333,16 @@ class Heartbeat(threading.Thread):
         logger.error(said)
         get_error_handler().record_exception(PeerSilent(said))  # for torchrun
         if stop := os.environ.get("RSCD_STOP_FILE"):  # for the launcher of a run, which looks beside this file
-            note = {"rank": self.world.rank, "time": time.time(), "error": "PeerSilent", "message": said, "traceback": said, "notebook": ""}
-            Path(stop).with_name(f"failure-rank{self.world.rank}.json").write_text(json.dumps(note))
+            rank = self.world.rank
+            note = dict(rank=rank, time=time.time(), error="PeerSilent", message=said, traceback=said, notebook="")
+            Path(stop).with_name(f"failure-rank{rank}.json").write_text(json.dumps(note))
         if not self._over.wait(self.naming + 2 * self.interval):
             os._exit(1)
 
 # %% ../../nbs/distributed/32_world.ipynb #e1f46f55
 _groups = itertools.count()
-_latest: list[dist.ProcessGroup] = []  # kept until the next one ends: a thread of gloo's that is not quite done with it, and had to take it apart, would wait for itself
+# Kept until the next one ends: a thread of gloo's that still used it, and had to take it apart, would wait for itself.
+_latest: list[dist.ProcessGroup | None] = []
 
 
 def _connect(name: str, timeout: timedelta) -> dist.Store:
@@ -318,10 +354,9 @@ def _connect(name: str, timeout: timedelta) -> dist.Store:
 def process_group(
     world: World,  # this process among the workers
     timeout: float = 600,  # seconds; a worker silent for so long ends the run
-):
-    "Membership in the process group. A worker that falls silent is named by a UserError; one that ends raises PeerLost in the others."
-    # Several communicators are in use at once: decent-dp's buckets, groups of three and more. NCCL may then lock up, unless it starts their kernels in the program's order.
-    os.environ.setdefault("NCCL_LAUNCH_ORDER_IMPLICIT", "1")
+) -> Generator[World]:
+    "Membership in the process group. A UserError names a silent worker; one that ends raises PeerLost in the others."
+    os.environ.setdefault("NCCL_LAUNCH_ORDER_IMPLICIT", "1")  # or communicators that are in use at once may lock up
     keep_freed_memory(world.device.type)
     if world.device.type == "cuda":
         torch.cuda.set_device(world.device)
@@ -333,17 +368,20 @@ def process_group(
         try:
             backend = _backend(store, world)
             note_progress()
-            dist.init_process_group(backend, store=store, rank=world.rank, world_size=world.size, timeout=message_timeout(timeout, backend), device_id=world.device if backend == "nccl" else None)
+            limit, gpu = message_timeout(timeout, backend), world.device if backend == "nccl" else None
+            dist.init_process_group(
+                backend, store=store, rank=world.rank, world_size=world.size, timeout=limit, device_id=gpu
+            )
             note_progress()
             if heartbeat:
                 heartbeat.met = True
             yield world
-        except RuntimeError as e:  # leaving in good order would wait for peers that are waiting for this worker; its end will end them
-            if world.size > 1 and (why := why_no_message(e, store, world, wait, naming, heartbeat)):
+        except RuntimeError as e:  # leaving in good order would wait for peers that wait for us; our end will end them
+            if heartbeat and (why := why_no_message(e, store, world, wait, naming, heartbeat)):
                 raise why from e
             raise
         finally:
-            if world.size == 1 and dist.is_initialized():  # whatever happened: nobody waits for this worker, and the process may train again
+            if world.size == 1 and dist.is_initialized():  # nobody waits for it, and the process may train again
                 _latest[:] = [dist.group.WORLD]
                 dist.destroy_process_group()
     if world.size > 1:
@@ -351,7 +389,7 @@ def process_group(
 
 # %% ../../nbs/distributed/32_world.ipynb #6d1cae3a
 @contextmanager
-def agreed():
+def agreed() -> Generator[None]:
     "Entered and left by all workers together: a UserError that one raises in the block is raised by all."
     error = None
     try:
@@ -359,7 +397,7 @@ def agreed():
     except UserError as e:
         error = e
     words = [None] * dist.get_world_size()
-    where = f"{platform.node()}: " if os.environ.get("RSCD_OWN_FOLDER") else ""  # the path of a full disk is on all machines
+    where = f"{platform.node()}: " if os.environ.get("RSCD_OWN_FOLDER") else ""  # all machines have the same paths
     note_progress()
     dist.all_gather_object(words, f"{where}{error}" if error else None)
     if said := next(filter(None, words), None):
