@@ -25,7 +25,7 @@ help:  ## what can be made
 quickstart: .venv/installed  ## All-Reduce, decent-dp and gossip once each on generated images, in an emulated slow network: ten minutes with the installation
 	$(RSCD) quickstart
 
-test: .venv/tests  ## what a change can break in any notebook: minutes; PART=31: everything of one notebook
+test: .venv/tests  ## what a change can break in any notebook: minutes; PART=gossip: everything of one notebook
 	PART='$(PART)' .venv/bin/python .ci/test.py
 
 test-all: .venv/tests  ## every test, once: also Slurm, the browser, benches, tutorials and whole studies

@@ -4,7 +4,7 @@
     test.py rest     those: Slurm, the browser, benches, whole studies, and cells that begin with `#| slow`
     test.py all      both at once
 
-PART=31, PART=parallel or PART="31 pages" in the environment runs all of the tests of those names. Notebooks run in
+PART=44, PART=gossip or PART="44 pages" in the environment runs all of the tests of those names. Notebooks run in
 forks of this process, which has imported what most of them import: torch and its relatives take seconds of a core.
 What Slurm's tests and the browser's need is installed while other tests run."""
 
@@ -42,8 +42,8 @@ LONGEST = (  # begin first, so that no core is idle at the end
     "experiments/slurm",
     "experiments/resume",
     "tutorials/fine_tune_gpt2",
-    "40_oracle",
-    "41_simulate",
+    "reference",
+    "simulate",
     "80_cli",
     "browser",
     "44_train",
@@ -52,7 +52,7 @@ LONGEST = (  # begin first, so that no core is idle at the end
     "55_sweep",
     "experiments/study",
     "tutorials/on_slurm",
-    "33_parallel",
+    "strategy",
     "62_wirebench",
     "68_scaling",
     "63_netbench",
@@ -83,7 +83,7 @@ WHOLE = {  # tests of the repository as a whole: what they say, and a program of
 class Test:
     """What runs in a process of its own, and what became of it."""
 
-    name: str  # such as 33_parallel, experiments/slurm or pages
+    name: str  # such as strategy, experiments/slurm or pages
     title: str  # as it is printed
     command: list[str] | str = ""  # a command, or a program, notebook or module of tests for a fork of this process
     needs: str = ""  # key of PACKAGES

@@ -61,41 +61,36 @@ website:
           - models/21_optim.ipynb
           - models/22_loss.ipynb
           - models/23_weights.ipynb
-      - section: Distributed training
+      - section: The engine
         contents:
-          - distributed/28_memory.ipynb
-          - distributed/29_loops.ipynb
-          - distributed/30_topology.ipynb
-          - distributed/31_wire.ipynb
-          - distributed/32_world.ipynb
-          - distributed/collectives.ipynb
-          - distributed/33_parallel.ipynb
-          - distributed/33_powersgd.ipynb
-          - distributed/ddp_methods.ipynb
-          - distributed/34_allreduce.ipynb
-          - distributed/35_decentdp.ipynb
-          - distributed/36_exchange.ipynb
-          - distributed/36_gradients.ipynb
-          - distributed/36_machines.ipynb
-          - distributed/37_bucket.ipynb
-          - distributed/37_gossip.ipynb
-          - distributed/38_workers.ipynb
-          - distributed/38_steps.ipynb
-          - distributed/loop_monitor.ipynb
-          - distributed/batchnorm.ipynb
-          - distributed/buffers.ipynb
-          - distributed/loop_check.ipynb
-          - distributed/gradient_sharing.ipynb
+          - distributed/data_parallel.ipynb
+          - distributed/bucket.ipynb
+          - distributed/compression.ipynb
+          - distributed/kernels.ipynb
+          - distributed/transport.ipynb
+          - distributed/topology.ipynb
           - distributed/options.ipynb
-          - distributed/38_ddp_interface.ipynb
-          - distributed/38_diloco.ipynb
-          - distributed/39_data_parallel.ipynb
-          - distributed/local_data_parallel.ipynb
-          - distributed/39_several_machines.ipynb
-          - distributed/39_other_loops.ipynb
-          - distributed/39_strategies.ipynb
-          - distributed/40_oracle.ipynb
-          - distributed/41_simulate.ipynb
+          - distributed/workers.ipynb
+          - distributed/collectives.ipynb
+          - distributed/process_group.ipynb
+          - distributed/optimizer_hooks.ipynb
+          - distributed/loop_monitor.ipynb
+          - distributed/loop_check.ipynb
+          - distributed/buffers.ipynb
+          - distributed/ddp_interface.ipynb
+          - distributed/methods.ipynb
+          - distributed/several_machines.ipynb
+          - distributed/other_loops.ipynb
+      - section: Strategies of a run
+        contents:
+          - algorithms/strategy.ipynb
+          - algorithms/allreduce.ipynb
+          - algorithms/decentdp.ipynb
+          - algorithms/gossip.ipynb
+          - algorithms/diloco.ipynb
+          - algorithms/registry.ipynb
+          - algorithms/reference.ipynb
+          - algorithms/simulate.ipynb
       - section: The training loop
         contents:
           - training/03_pauses.ipynb

@@ -16,8 +16,9 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from rscd_nb.distributed.data_parallel import GossipDataParallel as GossipDataParallel
     from rscd_nb.distributed.ddp_methods import parallelize as parallelize
+
+    from rscd_nb.distributed.data_parallel import GossipDataParallel as GossipDataParallel
     from rscd_nb.training.classifier import load_classifier as load_classifier
 
 
@@ -54,7 +55,27 @@ _HOMES = {
     for package, modules in _PACKAGES.items()
     for module in modules.split()
 }
-_HOMES[f"{__name__}.distributed.weights"] = f"{__name__}.distributed.bucket"
+_MOVED = {  # earlier modules of `distributed`, and their places
+    "allreduce": "algorithms.allreduce",
+    "decentdp": "algorithms.decentdp",
+    "diloco": "algorithms.diloco",
+    "exchange": "distributed.transport",
+    "gossip": "algorithms.gossip",
+    "gradients": "distributed.collectives",
+    "loops": "distributed.kernels",
+    "machines": "distributed.transport",
+    "memory": "distributed.process_group",
+    "oracle": "algorithms.reference",
+    "parallel": "algorithms.strategy",
+    "powersgd": "distributed.methods",
+    "simulate": "algorithms.simulate",
+    "steps": "distributed.optimizer_hooks",
+    "strategies": "algorithms.registry",
+    "weights": "distributed.bucket",
+    "wire": "distributed.compression",
+    "world": "distributed.process_group",
+}
+_HOMES |= {f"{__name__}.distributed.{old}": f"{__name__}.{new}" for old, new in _MOVED.items()}
 _HOMES |= {  # these have left their package
     f"{__name__}.analysis.{module}": f"{__name__}._released.analysis.{module}"
     for module in _PACKAGES["_released.analysis"].split()

@@ -25,3 +25,23 @@ def released_names(
         raise AttributeError(f"module {module!r} has no attribute {name!r}")
 
     return find
+
+# %% ../nbs/06_released.ipynb #7bbb56e6
+class Renamed:
+    "A class whose members are also read, set and overridden by their earlier names."
+
+    _renamed: dict[str, str] = {}  # earlier name -> present one
+    _other_name: dict[str, str] = {}  # both ways
+
+    def __init_subclass__(cls, **kwargs: Any) -> None:
+        super().__init_subclass__(**kwargs)
+        cls._other_name = cls._renamed | {new: old for old, new in cls._renamed.items()}
+        for base in cls.__mro__:  # a mixin may have the member
+            for name, other in cls._other_name.items():
+                if name in vars(base) and other not in vars(base):
+                    setattr(base, other, vars(base)[name])
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        super().__setattr__(name, value)
+        if name in self._other_name:
+            super().__setattr__(self._other_name[name], value)

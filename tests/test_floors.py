@@ -7,7 +7,8 @@ from pathlib import Path
 import rscd_nb
 
 PACKAGE = Path(rscd_nb.__file__).parent
-FLOORS = ("", "data", "models", "distributed", "training", "jobs", "benchmarks", "analysis")  # "": rscd_nb itself
+# "": rscd_nb itself
+FLOORS = ("", "data", "models", "distributed", "algorithms", "training", "jobs", "benchmarks", "analysis")
 TOP = {
     "__init__",
     "_modidx",

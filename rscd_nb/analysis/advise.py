@@ -15,6 +15,7 @@ from functools import cache
 import numpy as np
 import pandas as pd
 
+from ..algorithms.simulate import memory_needed
 from rscd_nb.analysis.arms import (
     Arm,
     Clock,
@@ -32,7 +33,6 @@ from .words import listed, points, speed_in_words, to_unit
 from ..benchmarks.cost import ERROR, LOW, Machines, rho, traffic_of
 from ..config import TrainConfig
 from ..core import UserError
-from ..distributed.simulate import memory_needed
 from ..distributed.topology import make_topology
 from ..models.model import make_model
 from ..released import released_names

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 import numpy as np
 import torch
 
+from ..algorithms.allreduce import powersgd_bytes, ring_factor
 from .compare import Method, methods_of
 from .runs import Run, settings
 from .statistics import shared_seeds, time_to_target
@@ -22,7 +23,6 @@ from ..benchmarks.clusters import kind_of
 from ..benchmarks.cost import BACKWARD, Machines, message_bytes, message_from, step_seconds
 from ..config import TrainConfig
 from ..core import UserError
-from ..distributed.allreduce import powersgd_bytes, ring_factor
 from ..methods import in_words
 from ..models.model import make_model
 

@@ -145,7 +145,7 @@ def circumstances(
     journal=None,  # a `Journal`, of a bench that goes on: what it had spent counts, too
 ):
     "The machine during a bench: yields a dictionary that is filled in at the end, for the record."
-    from rscd_nb.distributed.allreduce import FIRST_MB
+    from rscd_nb.algorithms.allreduce import FIRST_MB
     from rscd_nb.training.track import provenance
 
     launcher = launcher or os.getpid()

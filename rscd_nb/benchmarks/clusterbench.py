@@ -29,18 +29,18 @@ from .steps import clock, set_up, slowest, time_steps
 from ..jobs.cluster import Cluster
 from ..config import TrainConfig, load_config, sized
 from ..core import UserError, check_folder, expand
-from ..distributed.exchange import swap
+from ..distributed.transport import swap
 from ..jobs.launch import RunFailed, environment_with, check_gpus, run_workers
 from ..methods import colours_of, own_name
 from ..models.model import find_model, make_model
 from ..jobs.processes import start_forkserver
-from ..distributed.strategies import check_strategy
+from ..algorithms.registry import check_strategy
 from ..training.train import check_batch, check_shapes
-from ..distributed.world import World, pick_device, process_group
+from ..distributed.process_group import World, pick_device, process_group
 
 # %% ../../nbs/benchmarks/66_clusterbench.ipynb #40c52325
 TIMED = ("DDP", "DDP bf16", "DDP PowerSGD 4", "local SGD 4", "DiLoCo int4 16", "decent-dp one-peer-exp", "Gossip fp32", "Gossip int2", "Gossip int2 ATC")
-OF_STRATEGY = {"strategy", "topology", "wire", "wire_rank", "sync_every", "order", "outer_lr", "outer_momentum", "fragments", "overlap", "sync_epochs", "bucket_mb", "full_sync_steps", "second_moment", "first_moment", "rounds_per_step"}
+OF_STRATEGY = {"strategy", "topology", "wire", "wire_rank", "sync_every", "order", "outer_lr", "outer_momentum", "fragments", "overlap", "sync_epochs", "bucket_mb", "full_sync_steps", "second_moment", "first_moment", "rounds_per_step", "correct_noise"}
 
 
 def shared_settings(

@@ -15,13 +15,13 @@ from typing import NamedTuple
 
 import torch
 
-from ..distributed.allreduce import BUCKET_MB, FIRST_MB, ROUNDED, powersgd_bytes, ring_factor
+from ..algorithms.allreduce import BUCKET_MB, FIRST_MB, ROUNDED, powersgd_bytes, ring_factor
 from ..config import SHARED, TrainConfig
 from ..core import UserError, is_own
 from ..methods import colours_of
 from ..models.model import make_model
 from ..distributed.topology import make_topology
-from ..distributed.wire import BLOCK, WIRES
+from ..distributed.compression import BLOCK, WIRES
 
 # %% ../../nbs/benchmarks/67_cost.ipynb #26c4e0fe
 class Link(NamedTuple):

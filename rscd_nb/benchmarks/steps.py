@@ -17,14 +17,14 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
+from ..algorithms.registry import make_parallel
+from ..algorithms.simulate import Alone
+from ..algorithms.strategy import Parallel
 from ..config import TrainConfig
 from ..core import UserError, cores
 from ..distributed.data_parallel import GossipDataParallel
-from ..distributed.ddp_methods import parallelize
-from ..distributed.parallel import Parallel
-from ..distributed.simulate import Alone
-from ..distributed.strategies import make_parallel
-from ..distributed.world import World
+from ..distributed.methods import parallelize
+from ..distributed.process_group import World
 from ..models.model import make_model
 from ..training.train import check_shapes, check_training
 

@@ -27,7 +27,7 @@ from ..models.optim import make_optimizer, no_decay
 from ..data.rscd import CLASSES
 from ..data.synthetic import render
 from ..training.track import provenance
-from ..distributed.wire import WIRES, in_memory_order, lay_out
+from ..distributed.compression import WIRES, in_memory_order, lay_out
 
 MEASURED = {"fp32": ("fp32", 1), "bf16": ("bf16", 1), "int8": ("int8", 1), "int4": ("int4", 1), "int2": ("int2", 1), "lowrank 1": ("lowrank", 1), "lowrank 4": ("lowrank", 4)}
 NORMALISE = 127.5  # bytes to about -1 to 1

@@ -8,11 +8,15 @@ __all__ = []
 # %% ../../nbs/distributed/buffers.ipynb #f9905119
 import io
 import time
-from collections import defaultdict
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.nn.modules.batchnorm import _NormBase
+from torch.nn.modules.batchnorm import _BatchNorm, _NormBase
+from torch.utils._pytree import tree_leaves, tree_map
 
 from .workers import Workers
 
@@ -116,3 +120,109 @@ class Buffers:
             self.workers.broadcast(flat)
             for buffer, value in zip(buffers, flat.split([buffer.numel() for buffer in buffers])):
                 buffer.copy_(value.view_as(buffer))
+
+# %% ../../nbs/distributed/buffers.ipynb #f6fdcd8e
+def running_norms(
+    model: nn.Module,
+) -> list[Any]:  # _BatchNorm
+    "The layers that have running statistics."
+    return [m for m in model.modules() if isinstance(m, _BatchNorm) and m.track_running_stats]
+
+
+def _moments(norms: Sequence[Any], passes: Iterable[Callable[[], object]]) -> tuple[Tensor, list[Tensor], list[Tensor]]:
+    "For each layer the number of its calls, and the sums over them of the mean, and of the mean square."
+    first, second = ([torch.zeros_like(m.running_mean, dtype=torch.float64) for m in norms] for _ in range(2))
+    calls = torch.zeros(len(norms), dtype=torch.float64, device=first[0].device)
+
+    def add(m: Any, *_: Any) -> None:
+        k = norms.index(m)
+        calls[k] += 1
+        first[k] += m.running_mean
+        second[k] += m.running_var + m.running_mean.double().square()
+
+    hooks = [m.register_forward_hook(add) for m in norms]
+    for forward in passes:
+        forward()
+    for hook in hooks:
+        hook.remove()
+    return calls, first, second
+
+
+@torch.no_grad()
+def measure_statistics(
+    norms: Sequence[Any],  # _BatchNorm, of a model in evaluation mode
+    passes: Iterable[Callable[[], object]],  # forward passes of this worker's examples
+    average: Callable[[list[Tensor]], None],  # replaces tensors by their mean over all workers
+) -> None:
+    "Give layers the running statistics of these passes, over all workers. One that is not called keeps its own."
+    known = [(m.momentum, m.running_mean.clone(), m.running_var.clone(), m.num_batches_tracked) for m in norms]
+    for m in norms:
+        m.train()
+        m.momentum = 1.0  # running statistics become those of the last pass
+        m.num_batches_tracked = None
+    calls, first, second = _moments(norms, passes)
+    average([calls, *first, *second])
+    for m, n, x, xx, (momentum, mean, var, batches) in zip(norms, calls.tolist(), first, second, known):
+        m.eval()
+        m.momentum, m.num_batches_tracked = momentum, batches
+        m.running_mean.copy_(x / n if n else mean)
+        m.running_var.copy_(xx / n - (x / n).square() if n else var)
+
+# %% ../../nbs/distributed/buffers.ipynb #dad33148
+_EXAMPLES = 512  # of all workers
+
+
+class LatestInputs:
+    "What a model with BatchNorm was last trained with."
+
+    def __init__(
+        self,
+        module: nn.Module,
+        workers: int,  # that train it
+    ) -> None:
+        self.module, self.examples = module, -(-_EXAMPLES // workers)  # of this worker
+        self._norms = running_norms(module)
+        self._trained: list[Any] = []  # those that normalised by the batch
+        self._inputs: deque[tuple[int, Any, Any]] = deque()  # examples, arguments and keywords of forward passes
+
+    @property
+    def has_norms(self) -> bool:
+        "True if the model has running statistics."
+        return bool(self._norms)
+
+    def keep(self, args: Any, kwargs: Any) -> None:
+        "Remember a forward pass of the training, if BatchNorm learns from it."
+        self._trained = [m for m in self._norms if m.training]
+        if not self._trained:
+            return
+        tensors = [x for x in tree_leaves((args, kwargs)) if isinstance(x, Tensor) and x.ndim]
+        args, kwargs = tree_map(lambda x: x.detach() if isinstance(x, Tensor) else x, (args, kwargs))
+        self._inputs.append((len(tensors[0]) if tensors else 1, args, kwargs))
+        while sum(size for size, *_ in self._inputs) - self._inputs[0][0] >= self.examples:
+            self._inputs.popleft()
+
+    def _forward(self, batch: Any) -> None:
+        "Pass a loader's batch through the model, as torch's `update_bn` does."
+        inputs = batch[0] if isinstance(batch, (list, tuple)) else batch
+        device = self._norms[0].running_mean.device
+        inputs = tree_map(lambda x: x.to(device) if isinstance(x, Tensor) else x, inputs)
+        self.module(**inputs) if isinstance(inputs, dict) else self.module(inputs)
+
+    def measure(
+        self,
+        average: Callable[[list[Tensor]], None],  # replaces tensors by their mean over all workers
+        batches: Iterable[Any] | None = None,  # inputs, or sequences that begin with them; None: the latest examples
+    ) -> None:
+        "Measure BatchNorm's statistics."
+        if not self._norms:
+            return
+        are_trained = self._norms[0].running_mean.new_tensor([float(m in self._trained) for m in self._norms])
+        average([are_trained])  # a worker may have had no batch
+        if norms := [m for m, anywhere in zip(self._norms, are_trained.tolist()) if anywhere]:
+            modes = [(m, m.training) for m in self.module.modules()]
+            self.module.eval()
+            latest = [partial(self.module, *args, **kwargs) for _, args, kwargs in self._inputs]
+            passes = latest if batches is None else (partial(self._forward, batch) for batch in batches)
+            measure_statistics(norms, passes, average)
+            for m, mode in modes:
+                m.training = mode

@@ -8,7 +8,8 @@ __all__ = []
 # %% ../../nbs/distributed/loop_check.ipynb #f1d3999c
 import gc
 import math
-from collections.abc import Iterable, Iterator, Sequence
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import cache
 from inspect import signature, unwrap
@@ -16,9 +17,15 @@ from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
 import torch
+import torch.distributed as dist
+from loguru import logger
 from torch import Tensor, optim
 from torch.optim import Optimizer
 
+from .buffers import Buffers
+from .collectives import BackwardPasses, GradientMean
+from .optimizer_hooks import Cycle
+from .workers import Workers
 from ..models.noise import finds_squares, remembers_squares
 
 # %% ../../nbs/distributed/loop_check.ipynb #b50b3443
@@ -315,3 +322,176 @@ def unlike_rates(
                     "`with model.averaged():`"
                 )
     return ""
+
+# %% ../../nbs/distributed/loop_check.ipynb #e5acb1f2
+_APART = 10  # backward passes between workers
+_ANYWAY = "; with correct_noise=False (rscd run: --uncorrected) it gossips all the same"
+
+
+class GradientSharing:
+    "The gradients of one model."
+
+    def __init__(
+        self,
+        workers: Workers,  # that train the model
+        minds_noise: bool,  # whether the loop is to learn as with the mean gradient
+        may_take_turns: bool,  # whether parts of the model may be without gradient, as the script says
+        buffers: Buffers,  # of the model
+        share_weights: Callable[[], None],  # has all workers go on from the same weights
+    ) -> None:
+        self.workers, self.minds_noise, self.may_take_turns = workers, minds_noise, may_take_turns
+        self.with_all = minds_noise and may_take_turns and workers.size > 1  # until more is known
+        self.passes = 0  # backward passes that all workers have made
+        self.cycle = Cycle()
+        self.may_end_early = False  # whether some workers may have fewer batches, as inside `join()`
+        self._is_settled = False  # one had: nothing is compared any more
+        self.are_new = False  # since anybody has looked
+        self.bytes_sent = 0.0  # to average those of all workers
+        self.against = ""  # what speaks against gossip
+        self._buffers, self._share_weights = buffers, share_weights
+        self._hooks: BackwardPasses | None = None
+        self._mean: GradientMean | None = None
+        self._check: LoopCheck | None = None  # from the first backward pass on
+        self._is_watching = False  # what the loop does until the next step
+        self._began = time.monotonic()
+        self._has_told = False  # of learning rates that have come apart
+        self._reported: int | None = None  # the backward pass after which the others were told something
+
+    @property
+    def time_to_meet(self) -> float:  # seconds
+        "Time in which the others come to the same place, for they are some steps apart at most."
+        return min(max(1.0, _APART * (time.monotonic() - self._began) / self.passes), 10.0)
+
+    @property
+    def compares_next(self) -> bool:
+        "True if the workers compare their reports after the next backward pass."
+        return not self._is_settled and self.passes & (self.passes + 1) == 0
+
+    def before_forward(
+        self,
+        params: Sequence[Tensor],  # that are trained
+        is_synced: bool,  # False: the next backward pass only adds up
+    ) -> None:
+        "Prepare for a backward pass."
+        self._is_synced = is_synced
+        if self._hooks is None or list(map(id, self._hooks.params)) != list(map(id, params)):
+            if self._hooks:
+                self._hooks.close()
+            self._hooks = BackwardPasses(params, self._end_backward)
+            self._set_mean(params)
+        if self._mean:
+            self._mean.before_forward(is_synced)
+
+    def _set_mean(self, params: Sequence[Tensor]) -> None:
+        "Have those average who are to."
+        if self._mean:
+            self._mean.close()
+        machine = self.workers.machine
+        group = self.workers.process_group if self.with_all else machine.group if machine else None
+        self._mean = GradientMean(params, group) if isinstance(group, dist.ProcessGroup) else None
+
+    def _end_backward(self) -> None:
+        "Count a backward pass, and look at its gradients."
+        self.are_new = True
+        if self._hooks is None:
+            return
+        params = self._hooks.params
+        if not self._is_synced:
+            if self._check:
+                self._check.forget_gradients()
+            return
+        self.passes += 1
+        self.cycle.backward()
+        if self.with_all and self._mean:
+            self.bytes_sent += self._mean.bytes
+        if self._check is None:
+            goes_on = self.passes > 1 and not self.with_all  # from a saved state
+            self._check = LoopCheck(params, self.minds_noise, goes_on, self.against, self.may_take_turns)
+        is_watched = self.passes < 4 or self.passes & (self.passes + 1) == 0  # 1, 2, 3, 7, 15, ...
+        if is_watched:
+            self._check.note_missing(self.passes, self._hooks.missing)
+        if self.passes & (self.passes - 1) == 0:  # 1, 2, 4, 8, ...
+            self._agree(self._check, params)
+            self._buffers.exchange(self.passes, is_due=True)
+        self._buffers.broadcast() if self.with_all else self._buffers.note()
+        self._is_watching |= is_watched
+        self.note_gradients()
+
+    def _agree(self, check: LoopCheck, params: Sequence[Tensor]) -> None:
+        "Decide with the others who averages gradients."
+        if self._is_settled:
+            return
+        asked = self.passes if self.with_all or self.may_end_early or self.passes == 1 else self._reported
+        self._reported = self.passes
+        reports = self.workers.compare(self.passes, check.report(self.passes, params), asked)
+        self._is_settled = None in reports
+        if not reports or self._is_settled:
+            return
+        if (apart := unlike_rates(reports)) and not self._has_told and self.workers.rank == 0:
+            self._has_told = True
+            logger.warning(apart)
+        against, is_certain = verdict(reports)
+        if bool(against) != self.with_all:
+            self.with_all = bool(against)
+            with self.workers.communication():
+                if against:
+                    self._share_weights()
+                self._set_mean(params)
+                if against and self._mean:
+                    self._mean.average()
+        if not is_certain:
+            return
+        check.against = against
+        if against and against != self.against and self.passes > 1:
+            self.against = against
+            if self.workers.rank == 0:
+                logger.warning(f"gradients are averaged, as by DDP, and gossip saves nothing: {against}{_ANYWAY}")
+
+    def note_gradients(self) -> None:
+        "Remember gradients as backward(), or `clip_grad_norm_`, has left them, if the next step is watched."
+        if self._is_watching and self._check and self._hooks:
+            self._check.keep_gradients(self._hooks.params)
+
+    def begin_step(self, optimizer: Optimizer) -> None:
+        "See what an optimizer is given."
+        if self._check and self._hooks:
+            self._check.begin_step(optimizer, self._hooks.params)
+            self._is_watching = False
+
+    def end_step(self, optimizer: Optimizer) -> None:
+        "See what an optimizer has made of it."
+        self.cycle.step()
+        if self._check:
+            self._check.end_step(optimizer)
+
+    def suit(self, optimizer: Optimizer) -> bool:
+        "Tell whether an optimizer's squared gradients may be corrected."
+        return self._check is None or self._check.corrects(optimizer)
+
+    def end_early(self) -> None:
+        "Let the others go on without this worker's reports."
+        if not self._is_settled:
+            self._is_settled = True
+            self.workers.stop_comparing(self.passes)
+
+    def average_zeros(self) -> None:
+        "Take part in an average without a gradient of one's own."
+        if self._mean:
+            for p in self._mean.params:
+                p.grad = None
+            with self.workers.communication():
+                self._mean.average()
+                self._buffers.broadcast()
+
+    def state_dict(self) -> dict[str, Any]:
+        "What was decided so far."
+        return {"passes": self.passes, "with_all": self.with_all, "against": self.against}
+
+    def load_state_dict(
+        self,
+        state: dict[str, Any] | None,  # by `state_dict`; None: of a training that gossips
+    ) -> None:
+        "Go on from a saved state."
+        state = state or {"passes": 1, "with_all": False, "against": ""}
+        self.passes, self.with_all, self.against = state["passes"], state["with_all"], state["against"]
+        self._check = self._hooks = self._reported = None

@@ -20,12 +20,10 @@ from torch.distributed.algorithms.join import Join, JoinHook
 from torch.optim import Optimizer
 
 from ..core import UserError
-from .batchnorm import LatestInputs
 from .bucket import GossipBucket, SharedMoment
-from .buffers import Buffers
-from .gradient_sharing import GradientSharing
-from .loop_check import optimizers_of, shares_moment
-from .steps import model_numbers, watch_loops, weights_of, wrapped_models
+from .buffers import Buffers, LatestInputs
+from .loop_check import GradientSharing, optimizers_of, shares_moment
+from .optimizer_hooks import model_numbers, watch_loops, weights_of, wrapped_models
 from .workers import Workers
 from ..models.noise import remembers_squares
 

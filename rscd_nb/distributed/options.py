@@ -17,9 +17,8 @@ from torch import nn
 
 from ..config import OTHER_NAMES, TrainConfig
 from ..core import UserError
-from .exchange import backend_for
-from .machines import check_unlike
 from .topology import Topology, make_topology
+from .transport import backend_for, check_unlike
 
 # %% ../../nbs/distributed/options.ipynb #391a76ba
 def default_topology(

@@ -22,7 +22,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import rscd_nb
 from ..distributed.ddp_interface import picklable, take_attributes, torchs_own
-from ..distributed.ddp_methods import ddp_arguments, parallelize, use_method
+from ..distributed.methods import ddp_arguments, parallelize, use_method
 
 # %% ../../nbs/jobs/56_in_place.ipynb #45da8a2f
 def say(

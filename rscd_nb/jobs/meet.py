@@ -25,8 +25,8 @@ from loguru import logger
 from ..config import Config, TrainConfig
 from ..core import UserError
 from ..data.dataset import read_dataset
-from ..distributed.machines import check_unlike
 from ..distributed.topology import make_topology
+from ..distributed.transport import check_unlike
 from .connection import PORT, place_name  # noqa: F401  # programs may find PORT here
 from .launch import environment_with, run_id
 

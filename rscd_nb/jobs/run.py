@@ -20,8 +20,8 @@ from statistics import fmean
 from typing import Any
 
 from ..core import UserError, check_folder
-from ..distributed.ddp_methods import METHODS, find_method
-from ..distributed.world import CLOSED
+from ..distributed.methods import METHODS, find_method
+from ..distributed.process_group import CLOSED
 from .cluster import Cluster
 from .launch import Interrupted, RunFailed, WorkerDied, environment_with, how_it_ended, run_agent
 from .processes import threads_each

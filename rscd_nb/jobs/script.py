@@ -38,7 +38,7 @@ from ..core import UserError, die_with_parent, read_json, replacing, write_atomi
 from ..distributed.collectives import gather
 from ..distributed.data_parallel import GossipDataParallel
 from ..distributed.ddp_interface import TorchDDP
-from ..distributed.world import PeerLost
+from ..distributed.process_group import PeerLost
 from .in_place import average_in_place, gossip_in_place, overrule_script
 from .trial_recorder import TrialRecorder, measure_line
 from ..training.pace import Pace

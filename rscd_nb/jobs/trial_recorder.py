@@ -22,7 +22,7 @@ import torch.distributed as dist
 from torch import Tensor
 from tqdm import tqdm
 
-from ..distributed.exchange import backend_for, swap
+from ..distributed.transport import backend_for, swap
 from ..distributed.workers import Workers
 from .saved_files import note_checkpoints
 

@@ -21,8 +21,7 @@ import numpy as np
 import torch
 
 from ..core import Stopped, UserError, check_folder, write_atomic
-from ..distributed.ddp_methods import METHODS, POWERSGD_RANK, find_method
-from ..distributed.powersgd import powersgd_bytes, ring_factor
+from ..distributed.methods import METHODS, POWERSGD_RANK, find_method, powersgd_bytes, ring_factor
 from .launch import Interrupted, RunFailed
 from .meet import Errand, errand_of_script, fewest_and_most
 from .run import check_script, measure_script, plan_for, workers_here

@@ -16,7 +16,7 @@ import numpy as np
 from tabulate import tabulate
 
 from ..core import replacing
-from ..distributed.ddp_methods import METHODS
+from ..distributed.methods import METHODS
 
 # %% ../../nbs/jobs/verdict.ipynb #219eb5dd
 SOONER = 1.3  # times, for a method with a model for each worker

@@ -13,7 +13,7 @@ import torch
 import torch.distributed as dist
 
 from ..core import UserError
-from ..distributed.world import World, agreed, patience
+from ..distributed.process_group import World, raise_on_all_ranks, split_timeout
 
 # %% ../../nbs/training/43_agreement.ipynb #7ac325ca
 class StopRequest:
@@ -35,7 +35,7 @@ class StopRequest:
         self._period = 60 * save_minutes if world.rank == 0 else 0.0
         self._group: dist.ProcessGroup | None = None  # in which all are asked
         if world.size > 1 and (self.path or save_minutes):
-            group = dist.new_group(backend="gloo", timeout=patience(timeout)[0])
+            group = dist.new_group(backend="gloo", timeout=split_timeout(timeout)[0])
             assert isinstance(group, dist.ProcessGroup)
             self._group = group
         self._calls, self._answers = 0, torch.zeros(2)
@@ -103,6 +103,6 @@ class Trouble:
         self._work.wait()
         self._work = None
         if self._flag:
-            with agreed():
+            with raise_on_all_ranks():
                 if self._mine:
                     raise self._mine

@@ -22,8 +22,8 @@ from torch.utils._pytree import tree_leaves
 from ..config import Config, TrainConfig
 from ..core import UserError, read_json, replacing, writing
 from ..models.model import make_model
-from ..distributed.parallel import Parallel
-from ..distributed.world import agreed
+from ..algorithms.strategy import Parallel
+from ..distributed.process_group import raise_on_all_ranks
 
 # %% ../../nbs/training/42_checkpoint.ipynb #4c4c7b55
 def _size(state: dict) -> int:  # bytes
@@ -90,10 +90,10 @@ def save_checkpoint(
     rng = {"cpu": torch.get_rng_state()} | ({"cuda": torch.cuda.get_rng_state()} if world.device.type == "cuda" else {})
     path = folder / f"step-{parallel.steps:08d}" / f"rank{world.rank}.pt"
     there, free = path.exists(), _free(path)
-    state = parallel.state_dict() | {"rng": rng, "progress": progress, "groups": meetings_of(parallel), "trained_by": parallel.workers}
+    state = parallel.state_dict() | {"rng": rng, "progress": progress, "groups": topology_groups(parallel), "trained_by": parallel.workers}
     dist.all_reduce(need := torch.tensor(_size(state), device=world.device))  # of all workers; none has begun to write
     try:
-        with agreed():
+        with raise_on_all_ranks():
             save(path, state, int(need), free)
     except UserError:
         if not there:
@@ -105,7 +105,7 @@ def save_checkpoint(
         tidy_checkpoints(folder, parallel.steps, world.folder_ranks, keep)
 
 # %% ../../nbs/training/42_checkpoint.ipynb #3835a51f
-def meetings_of(
+def topology_groups(
     parallel: Parallel,  # the strategy
 ) -> list | None:
     "The groups of each round of the topology, if there is one."
@@ -224,7 +224,7 @@ def load_checkpoint(
             raise UserError(f"no checkpoint of {run_dir} can be read; delete {folder} to train from the beginning.")
         _refuse_loss(folder, parallel, everyone)
         return {}
-    if state.get("groups") and state["groups"] != meetings_of(parallel):  # all workers see the same
+    if state.get("groups") and state["groups"] != topology_groups(parallel):  # all workers see the same
         raise UserError(f"{path.parent} is of workers that met in other groups than train.topology {parallel.cfg.topology} makes now; give the topology and the workers of a node as before, or train in another folder.")
     return restore(parallel, state)
 

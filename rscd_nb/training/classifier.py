@@ -37,7 +37,7 @@ from rscd_nb.data.loader import (
     loader_class,
 )
 from ..data.pictures import eight_bits, open_picture
-from ..distributed.world import pick_device
+from ..distributed.process_group import pick_device
 from .checkpoint import load_model
 from .outliers import is_outlier, traits_of
 

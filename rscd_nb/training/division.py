@@ -17,11 +17,11 @@ from loguru import logger
 from torch import nn
 from torch.nn.functional import cross_entropy
 
+from ..algorithms.strategy import Parallel
 from ..config import TrainConfig
 from ..core import UserError
 from ..distributed.collectives import gather
-from ..distributed.parallel import Parallel
-from .checkpoint import meetings_of
+from .checkpoint import topology_groups
 from .rejoin import who_trains
 
 # %% ../../nbs/training/43_division.ipynb #919bfac6
@@ -137,7 +137,7 @@ def images_of_workers(
     "Divide the images of a step among unlike machines. All workers call it together."
     if not (sizes := parallel.machines):
         return None
-    in_pairs = all(len(group) < 3 for groups in meetings_of(parallel) or () for group in groups)
+    in_pairs = all(len(group) < 3 for groups in topology_groups(parallel) or () for group in groups)
     can_weigh = len(sizes) > 1 and cfg.shares == "speed" and in_pairs
     if can_weigh:
         device = parallel.world.device

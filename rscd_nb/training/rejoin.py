@@ -16,12 +16,12 @@ import torch
 import torch.distributed as dist
 from loguru import logger
 
+from ..algorithms.strategy import Parallel
 from ..core import UserError, read_jsonl, write_atomic, writing
 from ..distributed.collectives import gather
-from ..distributed.machines import count_workers, whereabouts
-from ..distributed.parallel import Parallel
-from ..distributed.world import World, agreed, note_progress
-from .checkpoint import checkpoints_in, meetings_of, read_state, restore
+from ..distributed.process_group import World, note_progress, raise_on_all_ranks
+from ..distributed.transport import count_workers, whereabouts
+from .checkpoint import checkpoints_in, read_state, restore, topology_groups
 
 # %% ../../nbs/training/43_rejoin.ipynb #957edb78
 def _listed(places: list[tuple[str, int | None]]) -> list[list]:  # by `whereabouts`
@@ -132,7 +132,7 @@ def _files(folder: Path, world: World) -> list[Path]:
 # %% ../../nbs/training/43_rejoin.ipynb #2b77c219
 def _from_others(folder: Path, parallel: Parallel, step: int) -> dict | None:
     "Go on from what is left of a checkpoint; the loop's progress, or None if nothing can be read."
-    world, drifts = parallel.world, parallel.drifts
+    world, drifts = parallel.world, parallel.replicas_differ
     first, total, told = None, {}, []
     for path in _files(folder, world):
         state, why = read_state(path, parallel, step)
@@ -168,7 +168,7 @@ def _fits(state: dict | None, parallel: Parallel) -> bool:  # the same on all wo
         machines = parallel.state_dict().get("machines")
         was = state.get("trained_by"), state.get("groups"), state.get("machines")
         history = json.dumps(state["progress"].get("took_part"))
-        is_same = was == (parallel.workers, meetings_of(parallel), machines)
+        is_same = was == (parallel.workers, topology_groups(parallel), machines)
     everyone = gather((is_same, history))
     return is_same and everyone == [everyone[0]] * len(everyone)
 
@@ -213,7 +213,7 @@ def share_metrics(
     if all(n in (None, most) for n in numbers):
         return
     dist.broadcast_object_list(whole := [lines], numbers.index(most))
-    with agreed():
+    with raise_on_all_ranks():
         if world.leads_folder and epochs < most:
             with writing(path):
                 write_atomic(path, "".join(json.dumps(line) + "\n" for line in whole[0]))

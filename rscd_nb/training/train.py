@@ -38,10 +38,10 @@ from .division import check_division, images_of_workers, of_machines
 from .doubts import accuracy_by_class, doubts_about_classes, doubts_about_copies
 from .outliers import gather_outliers, traits_of
 from .pauses import Stopwatch
-from ..distributed.parallel import ConsensusSample, Parallel, consensus_distance, fix_batchnorm
-from ..distributed.simulate import check_memory, free_memory, make_workers
-from ..distributed.strategies import check_strategy
-from ..distributed.world import World, agreed, note_progress, pick_device, process_group, workers_may_change
+from ..algorithms.strategy import ConsensusSample, Parallel, consensus_distance, fix_batchnorm
+from ..algorithms.simulate import check_memory, free_memory, make_workers
+from ..algorithms.registry import check_strategy
+from ..distributed.process_group import World, raise_on_all_ranks, note_progress, pick_device, process_group, workers_may_change
 from ..data.partition import in_parts, partition, save_partition, shares
 from ..data.preload import preload
 from ..data.synthetic import recipe_of
@@ -232,7 +232,7 @@ class _StepLog:
         self.parallel, self.track, self.progress = parallel, track, progress
         self.total = torch.tensor(progress.loss, device=parallel.world.device)
         self.trouble = Trouble(parallel.world)
-        self.sample = ConsensusSample([[p for p in model.parameters() if p.requires_grad] for model in parallel.models]) if parallel.drifts else None
+        self.sample = ConsensusSample([[p for p in model.parameters() if p.requires_grad] for model in parallel.models]) if parallel.replicas_differ else None
         self.lr = parallel.lr  # of the next update
         self.watch = Stopwatch()
         self.last = 0.0, progress.images  # line of metrics
@@ -255,7 +255,7 @@ class _StepLog:
         self.trouble.hear()
         problem = _hindrance(self._consensus, step - self.parallel.cfg.log_every)
         if self.sample:
-            self.parallel.land()  # what has been sent just in time for the next forward pass belongs to this step
+            self.parallel.finish_pending()  # what has been sent just in time for the next forward pass belongs to this step
             self.sample.start()
         self.trouble.tell(problem or _hindrance(self.track.log, "step", step=step, epoch=self.progress.epochs + 1, loss=loss, lr=self.lr, images_per_s=rate))
         logger.debug(f"step {step}: loss {loss:.4f}, lr {self.lr:.2e}, {rate:.0f} images/s")
@@ -269,7 +269,7 @@ class _StepLog:
         "Add the epoch's loss, and the slowest worker's seconds, to the progress."
         every, device = self.parallel.cfg.log_every, self.parallel.world.device
         self.trouble.hear()
-        with agreed():
+        with raise_on_all_ranks():
             self._consensus(self.parallel.steps // every * every)
         if device.type == "cuda":
             torch.cuda.synchronize()
@@ -340,7 +340,7 @@ def _epochs(cfg: Config, plan: Plan, parallel: Parallel, run_dir: Path, track: T
 
     if begun.is_new and parallel.steps:  # a machine that joined would have nothing if the others were lost
         save()
-    with agreed():
+    with raise_on_all_ranks():
         lines = [[line for line in track.start(parallel.steps) if line["kind"] == "epoch"]]
     dist.broadcast_object_list(lines, src=0)
     scored = [{k: v for k, v in line.items() if k != "kind"} for line in lines[0]]
@@ -362,7 +362,7 @@ def _epochs(cfg: Config, plan: Plan, parallel: Parallel, run_dir: Path, track: T
             outliers = gather_outliers(traits)
             metrics |= scores | {"consensus": consensus_distance(parallel.models), "lr": parallel.lr, "bytes_sent": round(parallel.bytes_sent)}
             scored.append({"epoch": epoch, "step": parallel.steps, "train_seconds": None if t.simulate else progress.train_seconds, **metrics})
-            with agreed():
+            with raise_on_all_ranks():
                 track.log("epoch", **scored[-1])
                 if world.leads_folder:
                     save_model(run_dir, model, cfg, plan.data.classes, begun.upright, outliers)
@@ -386,7 +386,7 @@ def _make_loaders(cfg: Config, plan: Plan, parallel: Parallel, images: list[int]
     val = eval_loader(cfg, data.val, scored, own, world.device, upright)
     if t.padding:
         train, val = MemoryLoader(train, t.padding), MemoryLoader(val)
-        with agreed():  # now, or the first epoch's time would hold it
+        with raise_on_all_ranks():  # now, or the first epoch's time would hold it
             for loader in (train, val):
                 loader.fill()
     bn_count = -(-t.bn_images // t.batch_size) * own
@@ -396,9 +396,9 @@ def _make_loaders(cfg: Config, plan: Plan, parallel: Parallel, images: list[int]
 
 def _divided(cfg: Config, plan: Plan, parallel: Parallel, run_dir: Path, images: list[int]) -> Plan:
     "Give each worker a part of the images, and its weights a part in the mean, as large as its part of a step."
-    parallel.weigh(images)
+    parallel.set_images_per_worker(images)
     plan = replace(plan, shards=partition(plan.data.train.labels, parallel.workers, cfg.data, images))
-    with agreed():
+    with raise_on_all_ranks():
         if parallel.world.leads_folder:
             _save_partition(cfg, plan, run_dir)
     return plan
@@ -514,7 +514,7 @@ def train(
     failed = True
     try:
         with process_group(world, cfg.train.timeout):
-            with agreed():
+            with raise_on_all_ranks():
                 if world.leads_folder:
                     with writing(run_dir / "config.toml"):
                         save_config(cfg, run_dir / "config.toml")
@@ -530,7 +530,7 @@ def train(
             scored, bad, took_part = _epochs(cfg, checked, parallel, run_dir, track)
             parallel.close()
             record = _make_record(cfg, checked, parallel, facts, scored, bad, took_part, watch.seconds(), run_dir.name)
-            with agreed():  # no worker reports success before the record is there
+            with raise_on_all_ranks():  # no worker reports success before the record is there
                 track.record(record)
             _conclude(record, copies)
             if cfg.train.simulate:
