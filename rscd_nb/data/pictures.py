@@ -8,7 +8,7 @@ __all__ = ['THUMBNAIL', 'register_heic', 'eight_bits', 'open_picture']
 # %% ../../nbs/data/pictures.ipynb #f8607f63
 import io
 from contextlib import suppress
-from os import PathLike
+from os import PathLike, fspath
 from typing import BinaryIO
 
 import numpy as np
@@ -19,11 +19,15 @@ from .images import LARGEST, READERS, tiff_numbers
 # %% ../../nbs/data/pictures.ipynb #6da5e175
 THUMBNAIL = 320  # pixels of the longer side: what is no larger stands for a picture, and is none
 _REDUCED, _ORIENTATION, _DNG = 254, 274, 50706  # tags of TIFF
+_TIME_AND_PLACE = {0x8769: (0x9003, 0x9004), 0x8825: (1, 2, 3, 4)}  # directories of EXIF, and tags in them
+_RAW = (".3fr", ".arw", ".cr2", ".dng", ".erf", ".iiq", ".nef", ".nrw", ".pef", ".sr2", ".srw")  # are TIFF inside
 
 
-def _is_raw(data: bytes) -> bool:
-    "Tell a camera's RAW file from its beginning."
+def _is_raw(data: bytes, name: str) -> bool:
+    "Tell a camera's RAW file from its beginning, or its name."
     numbers = tiff_numbers(data[: 1 << 16])
+    if numbers and name.lower().endswith(_RAW):
+        return True
     return data[4:12] == b"ftypcrx " or data[8:10] == b"CR" or _DNG in numbers or numbers.get(_REDUCED, 0) & 1 == 1
 
 
@@ -52,6 +56,17 @@ def _largest_page(data: bytes) -> Image.Image | None:
     return None
 
 
+def _copy_time_and_place(data: bytes, preview: Image.Image) -> None:
+    "Give a preview what the camera noted in its RAW file."
+    with suppress(Exception):  # it is no TIFF, or a damaged one
+        noted = Image.Exif()
+        noted.load(data)
+        for directory, tags in _TIME_AND_PLACE.items():
+            found = {tag: value for tag, value in noted.get_ifd(directory).items() if tag in tags}
+            if found and directory not in preview.getexif():
+                preview.getexif()[directory] = found
+
+
 def _preview(data: bytes) -> Image.Image:  # raises ValueError
     "The large picture in a RAW file."
     found = [image for image in (_embedded(data), _largest_page(data)) if image]
@@ -59,9 +74,13 @@ def _preview(data: bytes) -> Image.Image:  # raises ValueError
     if best is None or max(best.size) <= THUMBNAIL:
         held = f"no picture but a thumbnail of {best.width}x{best.height}" if best else "no picture"
         raise ValueError(f"a RAW file that holds {held}: save it as JPEG with the camera's program")
+    if best.format == "TIFF" and best.tell() == 0:  # Pillow has turned it, and it has the camera's notes
+        return best
     if best.getexif().get(_ORIENTATION, 1) == 1:
         tiff = data[data.find(b"CMT1") + 4 :][: 1 << 16] if data[4:12] == b"ftypcrx " else data[: 1 << 16]
         best.getexif()[_ORIENTATION] = tiff_numbers(tiff).get(_ORIENTATION, 1)
+    _copy_time_and_place(data, best)
+    best.info["exif"] = best.getexif().tobytes()  # which a turned copy keeps
     return best
 
 # %% ../../nbs/data/pictures.ipynb #de0e5728
@@ -73,13 +92,13 @@ def register_heic() -> None:
         register_heif_opener()
 
 
-def _opened(file: str | PathLike | BinaryIO) -> Image.Image:  # raises whatever a decoder meets
+def _opened(file: str | PathLike | BinaryIO, name: str) -> Image.Image:  # raises whatever a decoder meets
     "A file's picture, as it is stored."
     if isinstance(file, (str, PathLike)):
         with open(file, "rb") as opened:
-            return _opened(io.BytesIO(opened.read()))
+            return _opened(io.BytesIO(opened.read()), str(fspath(file)))
     data = file.read()
-    if _is_raw(data):
+    if _is_raw(data, name):
         return _preview(data)
     register_heic()
     image = Image.open(io.BytesIO(data))
@@ -100,9 +119,10 @@ def eight_bits(
 def open_picture(
     file: str | PathLike | BinaryIO,  # in any format that Pillow reads, or a camera's RAW file
     upright: bool = True,  # turn it as its camera noted
+    name: str = "",  # of a file that is open already
 ) -> Image.Image:  # in RGB; raises whatever a decoder meets
     "A picture as people see it."
-    image = _opened(file)
+    image = _opened(file, name)
     image = (ImageOps.exif_transpose(image) or image) if upright else image
     exif, profile = image.getexif(), image.info.get("icc_profile")
     image = eight_bits(image)
