@@ -14,12 +14,20 @@ from pathlib import Path
 
 from ..core import UserError
 from .dataset import LITTER, for_all_files, photographs_among, said_of_others
+from .exif import read_taken
+from .images import CONVERTIBLE, Look
 
 # %% ../../nbs/data/found.ipynb #9813e9f0
+def _refuse_folder(error: OSError) -> None:  # raises UserError
+    "Name a folder whose photographs would be missed; that of a disk's own repairs has none."
+    if os.path.basename(error.filename) != "lost+found":
+        raise UserError(f"cannot read {error.filename}: {error.strerror}; check its permissions and links.")
+
+
 def _below(folder: Path) -> Iterator[str]:
     "Paths of the files in a folder and in those below it; links are followed, once."
     seen = set()
-    for place, folders, names in os.walk(folder, followlinks=True):
+    for place, folders, names in os.walk(folder, onerror=_refuse_folder, followlinks=True):
         here = os.stat(place)
         if (here.st_dev, here.st_ino) in seen:
             folders.clear()
@@ -27,6 +35,27 @@ def _below(folder: Path) -> Iterator[str]:
         seen.add((here.st_dev, here.st_ino))
         folders[:] = sorted(name for name in folders if not name.startswith(".") and name not in LITTER)
         yield from (os.path.join(place, name) for name in sorted(names) if name[0] != ".")
+
+
+def _identity(path: str) -> tuple:
+    "What two ways to a file have in common, unless they give it other names or other classes."
+    try:
+        file = os.stat(path)
+    except OSError:
+        return (path,)
+    return file.st_dev, file.st_ino, file.st_size, *Path(os.path.abspath(path)).parts[-2:]
+
+
+def _twins(looks: dict[str, Look]) -> set[str]:
+    "HEIC and RAW files that a camera saved as JPEG, too: under one name, with one time."
+    readable = {os.path.splitext(path)[0]: path for path, look in looks.items() if not look.problem}
+    twins = set()
+    for path, look in looks.items():
+        if look.problem.endswith(CONVERTIBLE) and (jpeg := readable.get(os.path.splitext(path)[0])):
+            time = read_taken(jpeg).time
+            if time and time == read_taken(path).time:
+                twins |= {path, f"{path}.jpg"}  # with what `rscd data convert` made of it
+    return twins
 
 
 @dataclass(frozen=True)
@@ -47,19 +76,27 @@ def find_photographs(
 ) -> Found:  # raises UserError
     "All photographs that are meant by files and folders. A file that is named is meant, whatever is in it."
     found: dict[str, Path] = {}
-    places = list(places)
+    inside: dict[Path, list[str]] = {}
     for place in places:
         if not place.exists():
             raise UserError(f"there is no {place}; name photographs, or folders with some.")
-        for path in _below(place) if place.is_dir() else [str(place)]:
+        inside[place] = list(_below(place)) if place.is_dir() else [str(place)]
+        for path in inside[place]:
             found.setdefault(path, place)
     paths = list(found)
     looks = for_all_files(import_module("rscd_nb.data.dataset").look_at_files, Path(), paths, "looking at images")
     looks = [replace(look, aside=look.aside and path != str(found[path])) for path, look in zip(paths, looks)]
     kept, aside, converted = photographs_among(paths, looks)
-    left_out = said_of_others(dict(aside.most_common(5)), converted)
-    full = {found[paths[k]] for k in kept}
-    if empty := next((place for place in places if place.is_dir() and place not in full), None):
-        others = f" ({left_out})" * (len(places) == 1 and bool(left_out))
+    photographs = {paths[k] for k in kept}
+    twins = _twins(dict(zip(paths, looks))) & photographs
+    left_out = said_of_others(dict(aside.most_common(5)), converted + sum(path[:-4] not in found for path in twins))
+    if empty := next((place for place in inside if place.is_dir() and photographs.isdisjoint(inside[place])), None):
+        others = f" ({left_out})" * (len(inside) == 1 and bool(left_out))
         raise UserError(f"{empty} holds no photograph{others}; name one that does, or a file.")
-    return Found({paths[k]: found[paths[k]] for k in kept}, left_out)
+    once: dict[tuple, str] = {}
+    for k in kept:
+        if paths[k] not in twins:
+            once.setdefault(_identity(paths[k]), paths[k])
+    if links := len(kept) - len(twins) - len(once):
+        left_out += "; " * bool(left_out) + f"left out as links to photographs that are counted already: {links:,}"
+    return Found({path: found[path] for path in once.values()}, left_out)

@@ -354,7 +354,7 @@ def split_photographs(
     linked = _write({"val": plan.val} | ({} if in_train else {"train": plan.train}), check_folder(out))
     if move:
         _remove_originals(home, [out / "val"] if in_train else [out / "val", out / "train"], table is not None)
-    how = "the photographs" if move else "links, which take no room" if linked else "copies"
+    how = "the photographs" if move else "links, which take no room," if linked else "copies"
     tell(f"{how} are in {out / 'val'}" + f" and {out / 'train'}" * (not in_train))
     tell(f"next, see what is there: rscd data check {quote(str(out))}")
     tell(f"and train: rscd train --train config/train/finetune.toml --set data.root={quote(str(out))}")
