@@ -10,6 +10,7 @@ import io
 import os
 import shlex
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
 from importlib.util import find_spec
 from pathlib import Path
@@ -122,7 +123,7 @@ def _content_of(upload: Any) -> bytes:  # raises UserError
     "The content of an open file, or of what a web framework hands over in its place."
     file = getattr(upload, "file", upload)  # of Starlette's and FastAPI's, whose own `read` has to be awaited
     try:
-        if hasattr(file, "seek"):
+        with suppress(AttributeError, OSError):  # a pipe or a download cannot go back
             file.seek(0)  # somebody may have read it
         data = file.read()
     except (OSError, ValueError) as e:  # such as a closed file
@@ -134,6 +135,8 @@ def _content_of(upload: Any) -> bytes:  # raises UserError
 
 def _picture_of(pixels: np.ndarray | Tensor) -> Image.Image:  # raises UserError
     "An array as a picture: (height, width), or with 1, 3 or 4 channels, last or, as in torch, first."
+    if isinstance(pixels, Tensor) and pixels.is_floating_point():
+        pixels = pixels.float()  # numpy has no bfloat16
     levels = pixels.detach().cpu().numpy() if isinstance(pixels, Tensor) else pixels
     if levels.ndim == 3 and levels.shape[0] in (1, 3, 4) and (isinstance(pixels, Tensor) or levels.shape[2] > 4):
         levels = levels.transpose(1, 2, 0)
@@ -143,7 +146,14 @@ def _picture_of(pixels: np.ndarray | Tensor) -> Image.Image:  # raises UserError
     if not (is_picture and levels.size and levels.dtype.kind in "biuf"):
         raise UserError(f"an array of shape {pixels.shape} and {pixels.dtype} is no picture; give (height, width, 3).")
     if levels.dtype.kind == "f":  # from 0 to 1, or to 255
-        levels = np.nan_to_num(levels) * (255 if levels.max() <= 1 else 1)
+        levels = np.nan_to_num(levels)
+        low, high = levels.min(), levels.max()
+        if high < 4 and (low < -0.2 or high > 1.2):  # resizing overshoots by less
+            raise UserError(
+                f"an array with values from {low:.2f} to {high:.2f} looks normalised; "
+                "give the pixels as they were, from 0 to 1 or to 255."
+            )
+        levels = levels * (255 if high < 4 else 1)
     elif levels.dtype.kind == "b":
         levels = levels * 255
     elif levels.dtype.itemsize > 1 and levels.max() > 255:  # 16 bits
@@ -156,6 +166,16 @@ def _is_one(photographs: object) -> bool:
     if isinstance(photographs, (np.ndarray, Tensor)):
         return photographs.ndim < 4 and photographs.dtype != object
     return isinstance(photographs, (Photograph, os.PathLike)) or hasattr(photographs, "read")
+
+
+def _listed(photographs: object) -> list:  # raises UserError
+    "One photograph or several in a list, with pictures in place of arrays."
+    found: list = [photographs]
+    if isinstance(photographs, Iterable) and not (_is_one(photographs) or isinstance(photographs, dict)):
+        found = list(photographs)
+    if odd := [photograph for photograph in found if not _is_one(photograph)]:
+        raise UserError(f"a photograph is a path, a file's bytes, an image or an array, not {_kind(odd[0])}.")
+    return [_picture_of(p) if isinstance(p, (np.ndarray, Tensor)) else p for p in found]
 
 
 @dataclass(frozen=True)
@@ -178,16 +198,10 @@ class Classifier:
         top: int | None = 3,  # classes to name; None: all
     ) -> dict[str, float] | list[dict[str, float]]:  # class -> share, the likeliest first; for several a list
         "Name the likeliest classes; raises UserError for a file that cannot be read."
-        if _is_one(photographs):
-            return self._several([photographs], top)[0]
-        if not isinstance(photographs, Iterable):
-            raise UserError(f"a photograph is a path, a file's bytes, an image or an array, not {_kind(photographs)}.")
-        return self._several(list(photographs), top)
+        found = self._several(_listed(photographs), top)
+        return found[0] if _is_one(photographs) else found
 
     def _several(self, photographs: list, top: int | None) -> list[dict[str, float]]:
-        if odd := [photograph for photograph in photographs if not _is_one(photograph)]:
-            raise UserError(f"a photograph is a path, a file's bytes, an image or an array, not {_kind(odd[0])}.")
-        photographs = [_picture_of(p) if isinstance(p, (np.ndarray, Tensor)) else p for p in photographs]
         of_files = self.each([p for p in photographs if not isinstance(p, Image.Image)], top)
         found = []
         for photograph in photographs:
@@ -202,11 +216,11 @@ class Classifier:
 
     def each(
         self,
-        paths: Iterable[str | Path],  # of files: as many as one likes; a file's content will do, too
+        paths: Photograph | Iterable[Photograph],  # of files: as many as one likes; any other photograph will do, too
         top: int | None = 3,  # classes to name; None: all
     ) -> Iterator[Answer]:
         "An answer for each file, in their order, as soon as its batch is done."
-        images = self._images(list(paths))
+        images = self._images(_listed(paths))
         done = 0
         for batch, positions in self._loader(images).epoch():
             for position, (shares, strange) in zip(positions.tolist(), self._judged(batch, top)):
@@ -276,7 +290,7 @@ class Classifier:
             if not problem.removesuffix(")").endswith(CONVERTIBLE):
                 return Answer(path, {}, problem)
             try:
-                image = self.prepared(open_picture(io.BytesIO(images.read(position).tobytes()), self.upright))
+                image = self.prepared(open_picture(io.BytesIO(images.read(position).tobytes()), self.upright, path))
             except Exception as error:  # a decoder meets anything in files
                 why = f"; {error}" * isinstance(error, ValueError)
                 missing = "HEIF" in problem and find_spec("pillow_heif") is None
@@ -297,6 +311,11 @@ def _kind(thing: object) -> str:
 
 
 def _as_bytes(file: Any) -> bytes:  # raises UserError
+    if isinstance(file, Image.Image):
+        note = Image.Exif()
+        note[0x112] = file.getexif().get(0x112, 1)  # how to turn it
+        eight_bits(file).convert("RGB").save(png := io.BytesIO(), "PNG", exif=note, compress_level=1)
+        return png.getvalue()
     return bytes(file) if isinstance(file, (bytes, bytearray, memoryview)) else _content_of(file)
 
 

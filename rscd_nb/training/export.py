@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from loguru import logger
 from torch import Tensor, nn
 from torch.nn import functional as F
 from torchvision.transforms.v2.functional import to_pil_image
@@ -274,4 +275,6 @@ def export(
         _replace_folder(lambda new: _write_hub(classifier, new), out)
     else:
         {"onnx": _write_onnx, "torch": _write_torch}[to](classifier, out)
+    if not classifier.upright:
+        logger.warning("this model learnt from photographs as they are stored; do not turn them for it (EXIF)")
     return out

@@ -246,6 +246,11 @@ def classify(
         tell(_shown(_summary(kinds)))
     if turned:
         tell(f"{turned:,} to be shown turned (EXIF): the model sees them as they are stored, as in training")
+    if classifier.outliers is None and len(files) > 1:
+        tell(
+            "this model gives a class to photographs of something else, too; "
+            "to have them told apart, train it again with 8 or more in val/"
+        )
     if found.left_out:
         tell(found.left_out)
     if table:
