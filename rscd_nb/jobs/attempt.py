@@ -45,6 +45,7 @@ class Group(Protocol):
     "The machines that train together, as one of them sees them."
 
     is_open: threading.Event  # set as soon as all machines are ready to start workers
+    is_leaving: bool  # set when this machine's user has asked it to stop, while its workers end
 
     def begin(self) -> Cluster: ...  # waits for the next attempt; raises UserError, RunFailed
     def tell_ready(self) -> None: ...  # to start workers
@@ -134,6 +135,7 @@ class _Watch:
     def _listen(self) -> None:
         line, due = StatusLine(), 0.0
         while not self._is_over:
+            self.group.is_leaving = self.signals.ask_to_stop()
             order = self.group.hear(0.2)
             if time.monotonic() > due:
                 due = time.monotonic() + 1

@@ -23,6 +23,7 @@ from .network_check import Listener, address_for_workers, try_connection
 
 # %% ../../nbs/jobs/guest.ipynb #73aa486b
 _GREETING = 8.0  # seconds in which the machine where all meet answers
+_SILENCE = 20.0  # seconds without an answer that the user hears of
 _TRIES = 20  # connections that may be closed without a word
 
 
@@ -44,7 +45,7 @@ class Guest:
         self.is_open, self.order = threading.Event(), ""
         self._trials: Listener | None = None
         self._said: set[str] = set()
-        self._line = ""
+        self._line, self._is_silent, self.is_leaving = "", False, False
 
     def _say(self, sentence: str) -> None:
         if sentence not in self._said:
@@ -62,13 +63,23 @@ class Guest:
                 self._arrive()
             self._wait()
             if self.over is not None:
-                raise RunFailed(self.over)
+                raise RunFailed(self.over or f"the training at {self.name} has finished without this machine")
             if not self.told:
                 time.sleep(0.5)
         assert self.errand and self.connection
         told, self.told, self.order, self._line = self.told, {}, "", ""
         self.is_open.clear()
         return place_of(told, self.errand, self.connection.there)
+
+    def is_greeted(self) -> bool:
+        "Go where all meet, and wait for an answer; False if the connection ends without one."
+        self._arrive()
+        while self.connection and not self._has_news(1.0):
+            pass
+        if self._read():
+            return True
+        time.sleep(0.5)  # in which a process that was ended gives up its port
+        return False
 
     def _arrive(self) -> None:
         "Go where all meet, and tell what this machine is about to do."
@@ -117,9 +128,13 @@ class Guest:
         "Whether there is something to read; a machine that is silent for too long is taken for lost."
         if not self.connection:
             return False
-        if self.connection.silence() > self.timeout:
+        silence = self.connection.silence()
+        if silence > self.timeout:
             self._hang_up()
             return False
+        if silence > _SILENCE and not self._is_silent:
+            logger.info(f"{self.name} has not answered for {silence:.0f} s; this machine waits for it")
+        self._is_silent = silence > _SILENCE
         return self.connection.has_news(seconds)
 
     def _wait(self) -> None:  # raises UserError

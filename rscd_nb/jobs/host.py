@@ -183,6 +183,7 @@ class Host:
         self.known = 0.0  # when the last one came who has been considered
         self.failed = 0.0  # when the first part failed; 0: none has
         self.silent: set[Connection] = set()
+        self.is_leaving = False
         self.is_warned = False  # that others cannot come while workers run
 
     def begin(self) -> Cluster:  # raises UserError
@@ -274,6 +275,8 @@ class Host:
         door = self.door
         if part == "left" and door.least == door.most:
             return ", and so all stop; the same lines go on"
+        if self.is_leaving:
+            return f"; {door.errand.name}, where all meet, is stopping, and so all do"
         go_on = "go on" if self.may_restart() else "begin again"
         who, when = ("the others", "without it, until") if len(door.guests) + 1 >= door.least else ("all", "when")
         return f"; {who} {go_on} {when} its network or the same line brings it back"

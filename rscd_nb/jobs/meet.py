@@ -91,14 +91,20 @@ def _file_of(module: str) -> Path | None:  # None: it is not in this folder
     return next((file for file in (place.with_suffix(".py"), place / "__main__.py") if file.is_file()), None)
 
 
+_DECIDE = (".py", ".toml", ".yaml", ".yml", ".json", ".ini", ".cfg", ".gin")  # endings of programs and settings
+
+
 def _other_word(mine: Errand, theirs: Errand) -> str:  # empty if there is none
     "The first word in which two commands differ."
     nothing = ["nothing", "nothing"]
     for (first, means), (second, there) in zip_longest(mine.words, theirs.words, fillvalue=nothing):
-        if means != there and (first != second or "contents" in means + there):
-            if first == second:
-                return f"what is in {first} differs on {mine.name} and {theirs.name}"
+        if means == there:
+            continue
+        if first != second:
             return f"the command has {first} on {mine.name} and {second} on {theirs.name}"
+        on_both = means.startswith("contents ") and there.startswith("contents ")
+        if Path(first).name == mine.title or (on_both and first.lower().endswith(_DECIDE)):
+            return f"what is in {first} differs on {mine.name} and {theirs.name}"
     return ""
 
 
@@ -175,7 +181,9 @@ def errand_of_script(
     "What machines compare that are to run a script together."
     alike = {"the command": "run", **versions(), **{name: str(value) for name, value in options.items()}}
     title = script[1] if script[0] == "-m" else Path(script[0]).name
-    return Errand(machines, nproc, alike, {"the script": shlex.join(script)}, title=title, words=_words_of(script))
+    words = _words_of(script)
+    files = {word: f"a file with {means}" if means.startswith("contents ") else "no file" for word, means in words}
+    return Errand(machines, nproc, alike, {"the script": shlex.join(script), **files}, title=title, words=words)
 
 # %% ../../nbs/jobs/56_meet.ipynb #e9c1c454
 def _workers_in_words(errands: Sequence[Errand]) -> str:

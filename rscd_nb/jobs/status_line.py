@@ -7,6 +7,7 @@ __all__ = []
 
 # %% ../../nbs/jobs/status_line.ipynb #f89e1163
 import os
+import re
 import sys
 from contextlib import suppress
 from datetime import timedelta
@@ -43,6 +44,13 @@ def pace_in_words(
     return f"{said} | {fastest} waits {waits:.2g} s for {slowest}" if waits > seconds / 10 else said
 
 # %% ../../nbs/jobs/status_line.ipynb #9af351a1
+def _fitted(text: str, columns: int) -> str:
+    "A line for a narrow terminal: who waits for whom goes before what each computes."
+    if len(text) > columns:
+        text = re.sub(r" a step: .*(?= \| )", " a step", text).replace(" computes", "")
+    return text[:columns]
+
+
 class StatusLine:
     "The last row of a terminal; without a terminal nothing is shown."
 
@@ -61,7 +69,7 @@ class StatusLine:
             columns, rows = os.get_terminal_size(terminal)
             scroll = f"\x1bD\x1b[A\x1b7\x1b[1;{rows - 1}r\x1b8" if rows != self._rows else ""
             self._rows = rows
-            self._write(f"{scroll}\x1b7\x1b[{rows};1H\x1b[2K{text[: columns - 1]}\x1b8")
+            self._write(f"{scroll}\x1b7\x1b[{rows};1H\x1b[2K{_fitted(text, columns - 1)}\x1b8")
 
     def close(self) -> None:
         "Give the row back."

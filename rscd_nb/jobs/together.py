@@ -36,12 +36,15 @@ def _enter(
     "Listen where all meet, or go there."
     host, port = parse_place(place)
     own = [address for address in addresses_of(host) if is_own_address(address)]
-    if own:
-        errand = make_errand()  # takes a while, in which nobody would be answered
+    guest = Guest(make_errand, (host, port), timeout)
+    for _ in range(3 if own else 0):  # whoever has the port may be ended, as the user is told to do
+        errand = guest.errand = make_errand()  # takes a while, in which nobody would be answered
         if listener := listen(own[0], port):
             may_begin_again = (lambda: True) if resumes else may_restart
             return Host(Door(errand, (host, port), listener, check), restarts, timeout, may_begin_again)
-    return Guest(make_errand, (host, port), timeout)
+        if guest.is_greeted():
+            break
+    return guest
 
 
 def _go_on(run: Callable[[Cluster], Result], group: Group) -> Result:  # raises what `run` raises, and RunFailed
