@@ -7,6 +7,7 @@ from kept import config_of, run_in, unpack
 
 from rscd_nb.analysis.report import write_reports
 from rscd_nb.jobs.launch import launch
+from rscd_nb.training.classifier import load_classifier
 
 PROMISED = "507069c"  # the release whose records' keys stay
 
@@ -40,6 +41,7 @@ class Stored(unittest.TestCase):
                 steps = [line["step"] for line in after if line["kind"] == "step"]
                 self.assertEqual(steps, list(range(1, len(steps) + 1)))
                 self.assertEqual(json.loads((run / "record.json").read_text())["steps"], len(steps))
+                self.assertFalse(load_classifier(run).upright)  # it began with photographs as they are stored
                 if release == PROMISED:
                     self.check_keys(run_in(folder / "finished"), run)
 
