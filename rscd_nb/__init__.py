@@ -16,9 +16,8 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from rscd_nb.distributed.ddp_methods import parallelize as parallelize
-
     from rscd_nb.distributed.data_parallel import GossipDataParallel as GossipDataParallel
+    from rscd_nb.distributed.methods import parallelize as parallelize
     from rscd_nb.training.classifier import load_classifier as load_classifier
 
 
@@ -29,7 +28,7 @@ def __getattr__(name: str) -> Any:
 
         return GossipDataParallel
     if name == "parallelize":
-        from rscd_nb.distributed.ddp_methods import parallelize
+        from rscd_nb.distributed.methods import parallelize
 
         return parallelize
     if name == "load_classifier":

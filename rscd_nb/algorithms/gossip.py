@@ -162,7 +162,6 @@ class Gossip(Parallel):
     def __init__(self, model: nn.Module, cfg: TrainConfig, steps_per_epoch: int, world: World) -> None:
         super().__init__(model, cfg, steps_per_epoch, world)
         self.wrapped = self._wrapper._for_run(self.model, world, cfg, self._options())
-        self.wrapped._sync_steps = self.sync_steps
         # The wrapper calls this class's methods, which a subclass may have changed.
         vars(self.wrapped).update(mix=self.mix, update=self.update, send=self.send, _groups_of=self.groups_of)
         self.topology, self._machine = self.wrapped.topology, self.wrapped._workers.machine
@@ -248,6 +247,7 @@ class Gossip(Parallel):
         bucket: Bucket,  # with new weights
     ) -> None:
         "Start an exchange with the group of the bucket's next round, if its phase has come."
+        vars(self.wrapped).update(topology=self.topology, _sync_steps=self.sync_steps)  # a subclass may change them
         self._wrapper.send(self.wrapped, bucket)
 
     def another_round(self) -> None:
@@ -260,6 +260,7 @@ class Gossip(Parallel):
 
     def begin_messages(self) -> None:
         "Begin the wire's states from the weights of now, which all workers have."
+        self.wrapped.topology = self.topology
         for bucket in self.buckets:
             self.wrapped._begin_exchanges(bucket)
 
@@ -295,6 +296,11 @@ class Gossip(Parallel):
     def exchange(self) -> Exchange | MemoryExchange:
         "The transport."
         return self.buckets[0].exchange
+
+    @exchange.setter
+    def exchange(self, exchange: Exchange | MemoryExchange) -> None:
+        for bucket in self.buckets:
+            bucket.exchange = exchange
 
     def set_images_per_worker(self, images: Sequence[int]) -> None:
         super().set_images_per_worker(images)

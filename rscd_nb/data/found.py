@@ -17,6 +17,18 @@ from .dataset import LITTER, for_all_files, photographs_among, said_of_others
 from .exif import read_taken
 from .images import CONVERTIBLE, Look
 
+# %% ../../nbs/data/found.ipynb #34985a3c
+def camera_twins(looks: dict[str, Look]) -> set[str]:
+    "HEIC and RAW files that a camera saved as JPEG, too: under one name, with one time."
+    readable = {os.path.splitext(path)[0]: path for path, look in looks.items() if not look.problem}
+    twins = set()
+    for path, look in looks.items():
+        if look.problem.endswith(CONVERTIBLE) and (jpeg := readable.get(os.path.splitext(path)[0])):
+            time = read_taken(jpeg).time
+            if time and time == read_taken(path).time:
+                twins |= {path, f"{path}.jpg"}  # with what `rscd data convert` made of it
+    return twins
+
 # %% ../../nbs/data/found.ipynb #9813e9f0
 def _refuse_folder(error: OSError) -> None:  # raises UserError
     "Name a folder whose photographs would be missed; that of a disk's own repairs has none."
@@ -44,18 +56,6 @@ def _identity(path: str) -> tuple:
     except OSError:
         return (path,)
     return file.st_dev, file.st_ino, file.st_size, *Path(os.path.abspath(path)).parts[-2:]
-
-
-def _twins(looks: dict[str, Look]) -> set[str]:
-    "HEIC and RAW files that a camera saved as JPEG, too: under one name, with one time."
-    readable = {os.path.splitext(path)[0]: path for path, look in looks.items() if not look.problem}
-    twins = set()
-    for path, look in looks.items():
-        if look.problem.endswith(CONVERTIBLE) and (jpeg := readable.get(os.path.splitext(path)[0])):
-            time = read_taken(jpeg).time
-            if time and time == read_taken(path).time:
-                twins |= {path, f"{path}.jpg"}  # with what `rscd data convert` made of it
-    return twins
 
 
 @dataclass(frozen=True)
@@ -88,7 +88,7 @@ def find_photographs(
     looks = [replace(look, aside=look.aside and path != str(found[path])) for path, look in zip(paths, looks)]
     kept, aside, converted = photographs_among(paths, looks)
     photographs = {paths[k] for k in kept}
-    twins = _twins(dict(zip(paths, looks))) & photographs
+    twins = camera_twins(dict(zip(paths, looks))) & photographs
     left_out = said_of_others(dict(aside.most_common(5)), converted + sum(path[:-4] not in found for path in twins))
     if empty := next((place for place in inside if place.is_dir() and photographs.isdisjoint(inside[place])), None):
         others = f" ({left_out})" * (len(inside) == 1 and bool(left_out))

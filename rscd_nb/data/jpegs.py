@@ -16,6 +16,7 @@ from tqdm import tqdm
 
 from ..core import UserError, cores, replacing, writing
 from .dataset import walk_files
+from .found import camera_twins
 from .images import CONVERTIBLE, inspect
 from .pictures import open_picture, register_heic
 
@@ -41,11 +42,7 @@ class Written:
     written: int  # JPEGs
     there: int  # that an earlier call wrote
     bad: dict[str, str] = field(default_factory=dict)  # path in the folder -> why there is none
-
-
-def _is_unread(path: Path) -> bool:
-    "Tell whether a file is an image that training cannot read, and Pillow may."
-    return inspect(str(path)).problem.endswith(CONVERTIBLE)
+    twins: tuple[str, ...] = ()  # that the camera saved as JPEG, too
 
 
 def write_jpegs(
@@ -56,7 +53,9 @@ def write_jpegs(
     if not folder.is_dir():
         raise UserError(f"there is no folder {folder}; name the one that holds the photographs.")
     try:
-        found = [name for name in walk_files(folder, frozenset())[0] if _is_unread(folder / name)]
+        names = walk_files(folder, frozenset())[0]
+        looks = {str(folder / name): inspect(str(folder / name)) for name in names}
+        found = [name for name in names if looks[str(folder / name)].problem.endswith(CONVERTIBLE)]
     except OSError as e:
         raise UserError(f"cannot read {e.filename}: {e.strerror}; check its permissions and links.") from None
     todo = [name for name in found if not os.path.lexists(folder / f"{name}.jpg")]
@@ -71,7 +70,9 @@ def write_jpegs(
     finally:
         pool.shutdown(cancel_futures=True)  # after Ctrl-C
     bad = {name: why for name, why in zip(todo, said, strict=True) if why}
-    return Written(len(todo) - len(bad), len(found) - len(todo), bad)
+    twins = camera_twins(looks)
+    twice = tuple(name for name in sorted(found) if str(folder / name) in twins and name not in bad)
+    return Written(len(todo) - len(bad), len(found) - len(todo), bad, twice)
 
 
 def written_text(
@@ -82,6 +83,11 @@ def written_text(
     if not (done.written or done.there or done.bad):
         return f"all images in {folder} are in formats that are read: there is nothing to convert"
     lines = [f"JPEGs written beside their originals in {folder}: {done.written}; there already: {done.there}"]
+    if done.twins:
+        lines.append(
+            f"the camera saved {len(done.twins)} as JPEG, too, such as {done.twins[0]}: training would see each twice, "
+            "so move the camera's JPEGs away"
+        )
     lines += [f"{len(done.bad)} without one:"] * bool(done.bad)
     return "\n".join([*lines, *(f"    {name} {why}" for name, why in list(done.bad.items())[:20])])
 

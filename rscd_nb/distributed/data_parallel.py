@@ -75,6 +75,7 @@ class GossipDataParallel(DDPInterface):
     rounds_per_step, between, correct_noise = _option("rounds_per_step"), _option("between"), _option("correct_noise")
     _outer_options: dict[str, Any] = {}  # of DiLoCo
     _is_monitored = False  # True in a script; a run of the study tells of its updates itself
+    _mixing_keeps_mean = True  # of all workers' weights
     _sync_steps = 0  # at the beginning, in which all is sent, whatever `sync_every` says
 
     def __init__(
@@ -129,6 +130,11 @@ class GossipDataParallel(DDPInterface):
         self._monitor_loop()
 
     # A step: mix, update, send. An algorithm of one's own overrides these.
+    #
+    # No gradient travels. `optimizer.step()` puts it into this worker's weights, and torch's hook (optimizer_hooks)
+    # has `LoopMonitor.end_step` call `send`. `GossipBucket.send` rounds the change (`Quantized.encode` in compression)
+    # and starts the message (`Exchange.start` in transport). The peer calls `mix`: before its next forward pass with
+    # order atc (adapt, then combine), before its next update with awc (adapt while communicating).
 
     def mix(
         self,
@@ -202,7 +208,7 @@ class GossipDataParallel(DDPInterface):
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
         "The module's output."
-        is_layerwise = self._prepare(self, torch.compiler.is_compiling())
+        is_layerwise = self._eager_before_forward(self, torch.compiler.is_compiling())
         if self.device_ids and self.device.type == "cuda":
             args, kwargs = tree_map(lambda x: x.to(self.device) if isinstance(x, Tensor) else x, (args, kwargs))
         if is_layerwise:
@@ -211,7 +217,7 @@ class GossipDataParallel(DDPInterface):
         else:
             output = self.module(*args, **kwargs)
         if self._is_monitored and (self._monitor.buffers.are_watched or self._monitor.latest_inputs.has_norms):
-            self._conclude(self._monitor, args, kwargs)
+            self._eager_after_forward(self._monitor, args, kwargs)
         return output
 
     def _before_forward(self, is_compiled: bool) -> bool:  # whether messages are left to the layers
@@ -343,8 +349,8 @@ class GossipDataParallel(DDPInterface):
         self._layers = LayerBuckets(module)
         self._noise = GradientNoise(workers.models)
         self._bytes_sent, self._is_averaged = 0, False
-        self._prepare = torch.compiler.disable(type(self)._before_forward)  # never a part of a compiled forward pass
-        self._conclude = torch.compiler.disable(LoopMonitor.after_forward)
+        self._eager_before_forward = torch.compiler.disable(type(self)._before_forward)
+        self._eager_after_forward = torch.compiler.disable(LoopMonitor.after_forward)
 
     def _meet_workers(self, init_sync: bool) -> None:  # raises UserError on all workers
         "Compare the workers of a script, and begin with the same weights."

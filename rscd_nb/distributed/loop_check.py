@@ -340,7 +340,7 @@ class GradientSharing:
         share_weights: Callable[[], None],  # has all workers go on from the same weights
     ) -> None:
         self.workers, self.minds_noise, self.may_take_turns = workers, minds_noise, may_take_turns
-        self.with_all = minds_noise and may_take_turns and workers.size > 1  # until more is known
+        self.with_all = minds_noise and may_take_turns and workers.size > 1  # whether all average, as with DDP
         self.passes = 0  # backward passes that all workers have made
         self.cycle = Cycle()
         self.may_end_early = False  # whether some workers may have fewer batches, as inside `join()`

@@ -62,6 +62,9 @@ class LoopMonitor:
         self._stepped_by: weakref.WeakKeyDictionary = weakref.WeakKeyDictionary()  # optimizer -> ids, buckets
         self._strangers: weakref.WeakKeyDictionary = weakref.WeakKeyDictionary()  # other models' optimizer -> its size
         self._evaluated = 0  # backward passes before the latest evaluation
+        self._without_gradients = 0  # likewise, before the latest forward pass under no_grad
+        self._has_loaded_alone = False
+        self._is_within_step = False  # between a forward pass and its update
         self.exchanged_for = 0  # steps of optimizers
         self._stepped: list[list[GossipBucket]] = []  # by one optimizer or several in turn, after the last forward pass
         self._late: list[GossipBucket] = []  # to be sent when the next forward pass begins
@@ -98,10 +101,10 @@ class LoopMonitor:
         with self._workers.communication():
             self._notify_join()
             self.send_late()
-            buckets = self._buckets_of(optimizer)
-            if self.was_replaced:
+            if self.was_replaced and self._buckets and self._have_all_loaded():
                 for bucket in self._buckets:
                     self._remember_weights(bucket)
+            buckets = self._buckets_of(optimizer)
             self.has_new_weights = self.has_new_state = False
             self.model._begin_update(buckets, self.model.require_backward_grad_sync)
 
@@ -109,6 +112,7 @@ class LoopMonitor:
         "Send the new weights, after an optimizer has stepped them."
         self.gradients.end_step(optimizer)
         self.exchanged_for += 1
+        self._is_within_step = False
         if self.model.require_backward_grad_sync and not self.gradients.with_all:
             with self._workers.communication():
                 buckets = self._buckets_of(optimizer)
@@ -170,7 +174,7 @@ class LoopMonitor:
             if not self._workers.machine:
                 self.model.finish_pending()
             return self._begin_evaluation()
-        is_synced = self.model.require_backward_grad_sync
+        is_synced, self._is_within_step = self.model.require_backward_grad_sync, True
         if self._workers.size > 1:
             self.gradients.may_end_early = self.model._join_config.enable
             if self.gradients.with_all and is_synced:
@@ -203,9 +207,19 @@ class LoopMonitor:
         "True if what is pending belongs to weights that are gone."
         return self.has_new_weights and not self.has_new_state
 
+    def _have_all_loaded(self) -> bool:
+        "Tell whether all workers have loaded weights. One alone may have, to evaluate a moving average."
+        wait = 1.0 if self._has_loaded_alone else min(10.0, self._workers.timeout / 8)
+        self._has_loaded_alone = not self._workers.do_all("load", self.gradients.passes, 0, wait)
+        return not self._has_loaded_alone
+
     def _begin_evaluation(self) -> None:
         "Have all workers evaluate their mean, if all evaluate now, as they did the time before."
         now, before = self.gradients.passes, self._evaluated
+        is_part_of_training = self._is_within_step or (self.model.training and now - self._without_gradients <= 1)
+        self._without_gradients = now
+        if is_part_of_training:  # such as a teacher's pass
+            return
         if now - before <= 3 or self.gradients.with_all or self.model._is_averaged or not self._buckets:
             return
         is_cheap = sum(len(bucket.flat) for bucket in self._buckets) < _SMALL or now - before >= _SELDOM
@@ -215,7 +229,7 @@ class LoopMonitor:
         if self._workers.do_all("evaluate", now, before, wait=self.gradients.time_to_meet):
             self.buffers.exchange(now, is_due=True)
             with self._workers.communication():
-                self._mix_and_keep(self._buckets)
+                (self._mix_and_keep if self.model._mixing_keeps_mean else self.model._mix_all)(self._buckets)
                 weights = [p for p in self.model.module.parameters() if p.requires_grad]
                 self._workers.average([t for t in (*weights, *self.model.module.buffers()) if t.is_floating_point()])
                 self.latest_inputs.measure(self._workers.average)
@@ -370,6 +384,7 @@ class WithoutBatches(JoinHook):
         if monitor.gradients.with_all:
             return monitor.gradients.average_zeros()
         with model._workers.communication():
+            monitor.send_late()
             if not model._buckets:  # it never had a batch
                 monitor.add_buckets([(name, p) for name, p in model.module.named_parameters() if p.requires_grad])
             stepped = monitor._stepped or [model._buckets]

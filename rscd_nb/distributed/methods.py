@@ -32,6 +32,8 @@ from .transport import Machine, count_workers, whereabouts
 class DiLoCoDataParallel(GossipDataParallel):
     "A module that workers train alone for some steps; then an outer optimizer moves what they share."
 
+    _mixing_keeps_mean = False
+
     def __init__(
         self,
         module: nn.Module,  # on its device, the same on all workers

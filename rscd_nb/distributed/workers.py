@@ -151,7 +151,7 @@ class Workers:
         store = dist.PrefixStore(what, self.store)
         store.set(f"{now}/{self.rank}", "")
         if before and not store.check([f"{before}/{rank}" for rank in range(self.size)]):
-            return False
+            wait = 0
         everyone, end = [f"{now}/{rank}" for rank in range(self.size)], time.monotonic() + wait
         while not (are_here := store.check(everyone)) and time.monotonic() < end:
             time.sleep(0.001)

@@ -11,7 +11,8 @@ import hashlib
 import os
 import shutil
 import sys
-from collections.abc import Generator
+import time
+from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from functools import wraps
 from pathlib import Path
@@ -42,30 +43,50 @@ def _note(path: str, journal: Path) -> None:
             entry.write_bytes(os.fsencode(path))
 
 
-def note_checkpoints(journal: Path) -> None:
-    "Write down the checkpoints that this process changes, from now on."
-    noted, save = set[str](), torch.save
+def _is_checkpoint(file: Any) -> bool:
+    return str(file).lower().endswith(_SUFFIXES)
 
-    def note(file: Any, is_checkpoint: bool = False) -> None:
-        if isinstance(file, (str, os.PathLike)) and (is_checkpoint or str(file).lower().endswith(_SUFFIXES)):
-            for path in {os.path.abspath(file), os.path.realpath(file)} - noted:  # latest.pt may be a link
-                noted.add(path)
-                if os.path.isfile(path) or not os.path.exists(path):
-                    _note(path, journal)
 
-    def audit(event: str, args: tuple) -> None:
-        if (event == "open" and args[2] & (os.O_WRONLY | os.O_RDWR)) or event == "os.remove":
-            note(args[0])
+class _Journal:
+    "The checkpoints that this process changes."
+
+    def __init__(self, folder: Path, is_training: Callable[[], bool]) -> None:
+        self.folder, self.is_training, self.noted, self.began = folder, is_training, set[str](), time.time()
+
+    def note(self, file: Any, is_checkpoint: bool = False) -> None:
+        if isinstance(file, (str, os.PathLike)) and (is_checkpoint or _is_checkpoint(file)):
+            for path in {os.path.abspath(file), os.path.realpath(file)} - self.noted:  # latest.pt may be a link
+                if os.path.isfile(path) or (self.is_training() and not os.path.exists(path)):
+                    self.noted.add(path)
+                    _note(path, self.folder)
+
+    def note_folder(self, folder: Any) -> None:
+        files = [path for path in Path(os.fsdecode(folder)).rglob("*") if path.is_file()]
+        if any(_is_checkpoint(path) and path.stat().st_mtime < self.began for path in files):
+            for path in files:
+                self.note(path, is_checkpoint=True)
+
+    def audit(self, event: str, args: tuple) -> None:
+        "Python's audit hook."
+        if (event == "open" and args[2] & (os.O_WRONLY | os.O_RDWR)) or (event == "os.remove" and args[1] == -1):
+            self.note(args[0])
+        elif event in ("shutil.rmtree", "os.rename") and os.path.isdir(args[0]):
+            self.note_folder(args[0])
         elif event == "os.rename":
-            note(args[0])
-            note(args[1], is_checkpoint=os.path.abspath(args[0]) in noted)
+            self.note(args[0])
+            self.note(args[1], is_checkpoint=os.path.abspath(args[0]) in self.noted)
+
+
+def note_checkpoints(folder: Path, is_training: Callable[[], bool]) -> None:
+    "Write down the checkpoints that this process changes, from now on."
+    journal, save = _Journal(folder, is_training), torch.save
 
     @wraps(save)
     def note_and_save(obj: Any, f: Any, *args: Any, **kwargs: Any) -> None:  # which opens its file in C++
-        note(f, is_checkpoint=True)
+        journal.note(f, is_checkpoint=True)
         save(obj, f, *args, **kwargs)
 
-    sys.addaudithook(audit)
+    sys.addaudithook(journal.audit)
     torch.save = note_and_save  # ty: ignore[invalid-assignment]
 
 

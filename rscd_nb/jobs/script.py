@@ -50,7 +50,10 @@ def seconds_a_step(
     "Mean time of a step, without the first ones and without pauses."
     times = [after - before for before, after in zip(ends, ends[1:])]
     times = times[min(5, len(times) // 3) :]
-    return fmean(seconds for seconds in times if seconds <= 5 * median(times)) if times else None
+    if not times:
+        return None
+    longest = 5 * median(times)
+    return fmean(seconds for seconds in times if seconds <= longest)
 
 # %% ../../nbs/jobs/57_script.ipynb #252ee56e
 @dataclass
@@ -86,6 +89,7 @@ class _Watch:
     facts: dict[str, Any] = field(default_factory=dict)  # of the models, which may be gone in the end
     recorder: TrialRecorder | None = None
     pace: Pace = field(default_factory=Pace)
+    by_hand: Pace = field(default_factory=Pace)  # of backward passes, while no optimizer has stepped
     is_done: bool = False
 
     def __reduce__(self) -> tuple[Callable, tuple[Plan]]:
@@ -99,6 +103,9 @@ class _Watch:
         self.own += isinstance(model, (GossipDataParallel, TorchDDP))
         self.facts.setdefault("shapes", []).extend(list(p.shape) for p in model.parameters() if p.requires_grad)
         self.facts["period"] = getattr(_gossip_of(model), "sync_every", 1)
+        if len(self.models) == 1:
+            first = next(p for p in model.parameters() if p.requires_grad)
+            first.register_post_accumulate_grad_hook(lambda _: None if self.ends else self.by_hand.step())
         if self.recorder:
             self.recorder.device = next(model.parameters()).device
         self.is_done = False
@@ -149,7 +156,7 @@ class _Watch:
             _save_mean([reference() for reference in self.models], self.plan.save_mean)
 
     def finish_process(self) -> None:
-        "Finish a process that the script started, unless it failed."
+        "Finish, unless the script is ending with an error."
         error = sys.exc_info()[1]
         if error is None or (isinstance(error, SystemExit) and not error.code):
             self.finish()
@@ -211,7 +218,7 @@ def _finish_and_destroy(group: Any = None) -> None:
     "Finish before a script leaves the process group."
     watch: _Watch = current_process()._config["rscd"]  # ty: ignore[missing-attribute]
     if group in (None, dist.group.WORLD):
-        watch.finish()
+        watch.finish_process()
     _destroy(group)
 
 
@@ -344,5 +351,8 @@ def command_of(
     script: Sequence[str],  # and its arguments; a module after "-m"
 ) -> list[str]:  # to start a process with
     "The command of a worker."
-    program = "from rscd_nb.jobs.script import execute_script; execute_script()"
+    program = (  # Ctrl-C may come while torch is imported
+        "import signal; handler = signal.signal(signal.SIGINT, signal.SIG_DFL); "
+        "from rscd_nb.jobs.script import execute_script; signal.signal(signal.SIGINT, handler); execute_script()"
+    )
     return [sys.executable, "-u", "-P", "-c", program, json.dumps(asdict(plan)), *script]

@@ -52,6 +52,7 @@ class TrialRecorder:
             seed(rank)
         self._bar = self._redirect_output()
         self._watch_backward()
+        note_checkpoints(folder / "journal", is_training=lambda: bool(self._passes))
 
     def _redirect_output(self) -> tqdm:
         "Send what the script prints to a log, and show a progress bar in its place."
@@ -82,8 +83,6 @@ class TrialRecorder:
         torch.amp.GradScaler.scale = remember_and_scale  # ty: ignore[invalid-assignment]
 
     def _record(self, loss: Tensor) -> None:
-        if not self._passes:
-            note_checkpoints(self.folder / "journal")
         if self._scaled and self._scaled[0] == id(loss):
             loss, self._scaled = self._scaled[1], None
         now = time.perf_counter() - Workers.seconds_in_vain  # which a training pays once

@@ -9,6 +9,7 @@ __all__ = []
 import json
 import re
 import shlex
+import tempfile
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
@@ -155,7 +156,9 @@ class Comparison:
             raise UserError("one worker has nobody to talk to; give --nproc 2, or --machines 2 --meet NAME.")
         check_folder(self.out, "--out")
         for journal in self.out.glob("*/journal"):  # of a command that was killed
-            restore_checkpoints(journal, journal.parent)
+            if any(journal.glob("*.path")):
+                kept = journal.rename(tempfile.mkdtemp(prefix="overwritten-", dir=self.out))
+                _say(f"a killed trial changed the checkpoints that {kept}/*.path name; *.before has what they were.")
 
     def _errand(self, method: str = "") -> Errand:
         options = {
@@ -180,6 +183,8 @@ class Comparison:
                 _say(f"the script's new checkpoints were moved to {folder}.")
         if not notes or "everyone" not in notes[0]:
             raise UserError("the script wrapped no model in DistributedDataParallel, so there is nothing to compare.")
+        if notes[0]["own"] and plan.name != "gossip":
+            raise UserError("the script has gossip built in, as by GossipStrategy or GossipTrainer; give it DDP again.")
         return notes[0]["everyone"]
 
     def _probe(self, anew: bool) -> tuple[Probe, dict[str, Trial]]:
@@ -196,8 +201,8 @@ class Comparison:
         probe = Probe(computing, first["rate"], first["delay"], shapes, len(notes), int(self.machines or 1))
         _say(str(probe))
         earlier = first["earlier"]
-        if earlier and self.machines and not _is_same_line(probe, earlier):
-            _say("the line or the workers are others than before, so all methods are measured anew.")
+        if earlier and not _is_as_before(probe, earlier):
+            _say("model, line or workers are others than before, so all methods are measured anew.")
             earlier = {}
         return probe, {trial["method"]: Trial(**trial) for trial in earlier.get("trials", ())}
 
@@ -250,8 +255,9 @@ class Comparison:
         print("\n    " + shlex.join(["rscd", "run", *words, *self.script]), flush=True)
 
 
-def _is_same_line(probe: Probe, earlier: dict[str, Any]) -> bool:
-    "Tell whether a step's gradients would cost about as much as before."
+def _is_as_before(probe: Probe, earlier: dict[str, Any]) -> bool:
+    "Tell whether the model is the same, and its gradients cost about as much on the line."
     size = 4 * sum(shape.numel() for shape in probe.shapes)
     now, before = (probe.computing + size / line["rate"] + 8 * line["delay"] for line in (vars(probe), earlier))
-    return probe.workers == earlier["workers"] and 1 / 1.5 < now / before < 1.5
+    is_same_training = probe.workers == earlier["workers"] and list(map(list, probe.shapes)) == earlier["shapes"]
+    return is_same_training and (probe.machines == 1 or 1 / 1.5 < now / before < 1.5)

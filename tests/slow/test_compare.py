@@ -3,7 +3,9 @@
 import json
 import time
 import unittest
+from contextlib import suppress
 
+import psutil
 from test_machines import LIMIT, joined
 
 from rscd_nb.jobs.netlab import obstacle
@@ -24,6 +26,11 @@ while True:
 LINE = "compare --machines 2 --meet desk1 --nproc 1 --for 2s --methods ddp-machines,gossip train.py"
 
 
+def has_worker(launcher):
+    with suppress(psutil.Error):
+        return any("execute_script" in " ".join(p.cmdline()) for p in psutil.Process(launcher.pid).children(True))
+
+
 @unittest.skipIf(obstacle(), "no network namespaces here")
 class Compare(unittest.TestCase):
     def test_ctrl_c_on_one_machine_and_going_on(self):
@@ -31,11 +38,10 @@ class Compare(unittest.TestCase):
             for machine in machines:
                 (machine.folder / "train.py").write_text(SCRIPT)
             typed, end = [machine.rscd(LINE) for machine in machines], time.monotonic() + LIMIT
-            while machines[1].log.read_text().count("desk1 and desk2 begin") < 3:  # probe, DDP, gossip
+            while machines[1].log.read_text().count("desk1 and desk2 begin") < 3 or not has_worker(typed[1]):
                 self.assertTrue(typed[1].poll() is None and time.monotonic() < end, machines[1].log.read_text())
                 time.sleep(0.1)
-            time.sleep(1)
-            machines[1].press_ctrl_c()
+            machines[1].press_ctrl_c()  # after the probe and DDP, while gossip begins
             for machine, process in zip(machines, typed):
                 self.assertEqual(process.wait(LIMIT), 75, machine.log.read_text())
                 self.assertIn("rscd run --method ddp-machines --nproc 1 --machines 2", machine.log.read_text())
