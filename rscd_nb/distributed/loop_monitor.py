@@ -8,7 +8,8 @@ __all__ = []
 # %% ../../nbs/distributed/loop_monitor.ipynb #a4be944b
 import itertools
 import weakref
-from collections.abc import Sequence
+from collections.abc import Generator, Sequence
+from contextlib import contextmanager
 from functools import cache, partial
 from typing import Any
 from weakref import WeakMethod
@@ -50,6 +51,28 @@ def _weights_loaded(module: nn.Module, incompatible_keys: Any) -> None:
     for monitor in wrapped_models.values():
         if monitor.model.module is module:
             monitor.has_new_weights = True
+
+# %% ../../nbs/distributed/loop_monitor.ipynb #055a78f3
+def _apply_deferred(buckets: list[GossipBucket]) -> None:
+    for bucket in buckets:
+        if "deferred" in bucket.memory:
+            bucket.read_weights()
+            bucket.flat += bucket.memory.pop("deferred")
+            bucket.write_weights()
+
+
+@contextmanager
+def _deferred(buckets: list[GossipBucket]) -> Generator[None]:
+    "Leave weights as they are, and keep their change inside for `_apply_deferred`."
+    for bucket in buckets:
+        bucket.read_weights()
+    own = [bucket.flat.clone() for bucket in buckets]
+    _apply_deferred(buckets)
+    yield
+    for bucket, weights in zip(buckets, own):
+        bucket.memory["deferred"] = bucket.flat - weights
+        bucket.flat.copy_(weights)
+        bucket.write_weights()
 
 # %% ../../nbs/distributed/loop_monitor.ipynb #a4f6089e
 class LoopMonitor:
@@ -106,6 +129,7 @@ class LoopMonitor:
                     self._remember_weights(bucket)
             buckets = self._buckets_of(optimizer)
             self.has_new_weights = self.has_new_state = False
+            _apply_deferred(buckets)
             self.model._begin_update(buckets, self.model.require_backward_grad_sync)
 
     def end_step(self, optimizer: Optimizer) -> None:
@@ -134,8 +158,9 @@ class LoopMonitor:
             self.send_late()
             for buckets in self._stepped:
                 self._notify_join()
-                self.model._begin_update(buckets, has_gradients=False)
-                self._send(buckets)
+                with _deferred([bucket for bucket in buckets if bucket.is_sent_late]):
+                    self.model._begin_update(buckets, has_gradients=False)
+                    self.model._exchange(buckets)
 
     def _send(self, buckets: list[GossipBucket]) -> None:
         "Start the exchange of the buckets whose phase has come, at once or when the loop has changed their weights."
@@ -235,7 +260,8 @@ class LoopMonitor:
                 self.latest_inputs.measure(self._workers.average)
                 for bucket in self._buckets:
                     bucket.read_weights()
-                    bucket.note_weights()
+                    if not bucket.is_sent_late:
+                        bucket.note_weights()
 
     def _mix_and_keep(self, buckets: list[GossipBucket]) -> None:
         "Bring compressions up to date with the messages that are pending, and leave the weights as they are."
@@ -308,6 +334,7 @@ class LoopMonitor:
         "Have all workers begin to remember each other's weights, with those of the first."
         bucket.wait()
         bucket.pending = None
+        bucket.memory.pop("deferred", None)
         bucket.read_weights()
         reference = bucket.flat.clone()
         if not self._workers.have_same(reference):

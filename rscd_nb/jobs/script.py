@@ -317,7 +317,12 @@ def _tell_briefly() -> None:
     logger.remove()
     is_ours = re.compile(r"rscd_nb\b").match
     logger.add(sys.stderr, filter=lambda record: not is_ours(record["name"] or ""))
-    logger.add(sys.stderr, format="{message}", level="INFO", filter=lambda record: bool(is_ours(record["name"] or "")))
+    logger.add(
+        sys.stderr,
+        format="rscd run: {message}",
+        level="INFO",
+        filter=lambda record: bool(is_ours(record["name"] or "")),
+    )
 
 
 def execute_script() -> None:
