@@ -40,6 +40,7 @@ MEMORY = 5e9  # bytes that a test may need
 SLOW = ("experiments/", "tutorials/", "slow/", "browser", "reports")  # not for every change; how their names begin
 LONGEST = (  # begin first, so that no core is idle at the end
     "experiments/slurm",
+    "slow/site",
     "experiments/resume",
     "tutorials/fine_tune_gpt2",
     "40_oracle",

@@ -87,8 +87,10 @@ class Built(unittest.TestCase):
     """A copy of the repository, as `make docs` builds it."""
 
     def test_site_is_whole(self):
-        if not (shutil.which("quarto") or Path(sys.prefix, "quarto").exists()):
-            self.skipTest("there is no Quarto; make docs brings it")
+        clients = ("quarto", "micromamba", "mamba", "conda")  # with one of the last three, the build brings Quarto
+        if not (any(map(shutil.which, clients)) or Path(sys.prefix, "quarto").exists()):
+            print("skipped the site: there is no Quarto, and no micromamba to bring it")  # .ci/test.py counts this line
+            self.skipTest("no Quarto")
         with tempfile.TemporaryDirectory() as folder:
             subprocess.run(["bash", "-c", COPY, folder], cwd=ROOT, check=True)
             subprocess.run([sys.executable, ".ci/docs.py"], cwd=folder, check=True)
