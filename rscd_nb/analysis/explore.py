@@ -28,6 +28,7 @@ from .runs import Run, load_runs, read_metrics
 from ..core import UserError
 from ..distributed.topology import TOPOLOGIES, Topology, draw_rounds, make_topology, mix_only
 from ..jobs.progress import run_states
+from ..methods import explain_name
 from ..released import released_names
 
 # %% ../../nbs/analysis/78_explore.ipynb #7c3884b2
@@ -57,7 +58,7 @@ def _show(c: SimpleNamespace, fig: Figure | None, sentence: str = "") -> None:
         c.picture.value = _as_png(fig)
         plt.close(fig)
     c.picture.layout.display = None if fig else "none"
-    style = "" if fig else "border-left: 4px solid #d55e00; padding-left: 8px; line-height: 1.4"
+    style = "line-height: 1.4" if fig else "border-left: 4px solid #d55e00; padding-left: 8px; line-height: 1.4"
     c.said.value = f"<div style='{style}'>{html.escape(sentence)}</div>"
 
 
@@ -169,7 +170,7 @@ _AXES = (
     ("step", "training loss (nats)"),
     ("epoch", "validation top-1 (%)"),
     ("training time (s)", "validation top-1 (%)"),
-    ("step", "consensus distance (relative)"),
+    ("step", "consensus distance\n(relative)"),
 )
 
 
@@ -182,7 +183,7 @@ def draw_curves(
     for ax, (x, y) in zip(axes, _AXES, strict=True):
         ax.set(xlabel=x, ylabel=y)
         ax.grid(color="0.92")
-    axes[1].xaxis.set_major_locator(MaxNLocator(integer=True))
+    axes[1].xaxis.set_major_locator(MaxNLocator(integer=True, min_n_ticks=1))
     colours = sns.color_palette("colorblind", 10)
     styles = cycle([(colour, dashes) for dashes in ("-", "--", ":", "-.") for colour in colours])
     for (name, lines), (colour, dashes) in zip(runs.items(), styles, strict=False):
@@ -342,7 +343,8 @@ def advice_panel(
         try:
             workers, link = c.workers.value, Link(c.latency.value, c.bandwidth.value * 1e6 / 8)
             answer = advise(of_workers[workers], Machines(c.compute.value, workers, 1, link), c.target.value)
-            _show(c, draw_answer(answer), " ".join(answer.sentences[:2]))
+            choice, by_speed = answer.sentences[:2]
+            _show(c, draw_answer(answer), f"{choice} {explain_name(answer.arm.name)} {by_speed}")
         except UserError as e:
             _show(c, None, str(e))
 
