@@ -35,7 +35,7 @@ test-rest: .venv/tests  ## what test-all has and test has not
 	.venv/bin/python .ci/test.py rest
 
 lab: .venv/installed  ## the notebooks in JupyterLab
-	.venv/bin/jupyter lab --LabApp.default_url=/lab/tree/nbs/start.ipynb $(if $(filter 0,$(shell id -u)),--allow-root)
+	.venv/bin/jupyter lab --LabApp.default_url=/lab/tree/nbs/start.ipynb --ContentsManager.pre_save_hook=rscd_nb.lab.before_saving $(if $(filter 0,$(shell id -u)),--allow-root)
 
 slurm-lab: .venv/installed  ## a shell with a Slurm cluster of this machine alone (needs slurm-wlm and munge)
 	.venv/bin/python -m rscd_nb.jobs.slurmlab
@@ -51,4 +51,4 @@ bench: .venv/installed  ## images per second of each data loader
 	$(RSCD) bench loader data/synthetic
 
 clean:  ## remove what the targets above made, except your runs
-	rm -rf .venv data/synthetic data/quickstart _docs _proc
+	rm -rf .venv data/synthetic data/quickstart data/tutorial data/tutorial_shapes data/tutorial_shapes.png data/tutorial_shapes.toml _docs _proc

@@ -168,6 +168,7 @@ website:
           - analysis/77_advice.ipynb
           - analysis/77_study.ipynb
           - analysis/78_explore.ipynb
+          - lab.ipynb
           - analysis/79_quickstart.ipynb
           - analysis/runs_method.ipynb
           - analysis/runs_results.ipynb
