@@ -24,6 +24,7 @@ NOTEBOOKS = {  # what must be there after all cells have run: figures, and panel
     "nbs/explore/runs.ipynb": (2, 1),
     "nbs/explore/advice.ipynb": (1, 1),
     "nbs/experiments/train.ipynb": (1, 0),
+    "nbs/tutorials/first_run.ipynb": (1, 0),  # last: the panels above would show its runs
 }
 FIGURES = ".jp-OutputArea-output :is(img, canvas, svg.main-svg)"
 PANELS = ".jp-OutputArea-output .jupyter-widgets.widget-vbox"
@@ -52,6 +53,12 @@ def copy_tree(to: Path) -> None:
     names = subprocess.run(["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"], cwd=ROOT, capture_output=True, check=True).stdout
     to.mkdir()
     subprocess.run(["xargs", "-0", "cp", "--parents", "-t", str(to)], cwd=ROOT, input=names, check=True)
+    subprocess.run("git init -q && git add -A", shell=True, cwd=to, check=True)
+
+
+def lab_options() -> list[str]:
+    "What `make lab` tells JupyterLab about saving."
+    return [word for word in (ROOT / "Makefile").read_text().split() if word.startswith("--ContentsManager.")]
 
 
 def start_lab(tmp: Path) -> tuple[subprocess.Popen, str, str]:  # the server, its address, its token
@@ -67,7 +74,7 @@ def start_lab(tmp: Path) -> tuple[subprocess.Popen, str, str]:  # the server, it
     folders = {"JUPYTERLAB_SETTINGS_DIR": "settings", "JUPYTERLAB_WORKSPACES_DIR": "workspaces", "JUPYTER_CONFIG_DIR": "config", "JUPYTER_DATA_DIR": "share", "JUPYTER_RUNTIME_DIR": "runtime", "IPYTHONDIR": "ipython"}
     env = os.environ | {name: str(tmp / folder) for name, folder in folders.items()} | {"PYTHONPATH": str(tmp / "tree"), "CUDA_VISIBLE_DEVICES": ""}
     (port,), token = free_ports(1), secrets.token_hex(16)
-    command = [Path(sys.executable).parent / "jupyter", "lab", "--no-browser", "--allow-root", "--ip=127.0.0.1", f"--port={port}", "--port-retries=0", f"--IdentityProvider.token={token}", f"--ServerApp.root_dir={tmp / 'tree'}"]
+    command = [Path(sys.executable).parent / "jupyter", "lab", *lab_options(), "--no-browser", "--allow-root", "--ip=127.0.0.1", f"--port={port}", "--port-retries=0", f"--IdentityProvider.token={token}", f"--ServerApp.root_dir={tmp / 'tree'}"]
     with open(tmp / "server.log", "w") as log:
         server = subprocess.Popen(command, cwd=tmp / "tree", env=env, stdout=log, stderr=subprocess.STDOUT, start_new_session=True, preexec_fn=partial(prctl, 1, signal.SIGTERM))  # it ends with this process
     return server, f"http://127.0.0.1:{port}", token
@@ -175,7 +182,19 @@ def try_advice(page, name: str) -> None:
 TRIALS = {"nbs/start.ipynb": try_topologies, "nbs/explore/topologies.ipynb": try_topologies, "nbs/explore/runs.ipynb": try_runs, "nbs/explore/advice.ipynb": try_advice}
 
 
-def visit(browser, address: str, token: str, name: str, out: Path, seconds: float) -> None:
+def save(page, name: str, tree: Path) -> None:
+    "Save a notebook that has run: git must see no change, and the first tutorial's runs must be there."
+    with page.expect_response(lambda response: response.request.method == "PUT" and f"/api/contents/{name}" in response.url) as saved:
+        page.locator("[data-command='docmanager:save']").first.click()
+    if not saved.value.ok:
+        raise Failed(f"{name} cannot be saved: {saved.value.text()}")
+    if changed := subprocess.check_output(["git", "ls-files", "--modified", "--others", "--exclude-standard"], cwd=tree, text=True):
+        raise Failed(f"running and saving {name} has changed the checkout: {' '.join(changed.split())}")
+    if name.endswith("first_run.ipynb") and len(list(tree.glob("runs/*/record.json"))) != 2:
+        raise Failed(f"{name} has not left two finished runs in runs/.")
+
+
+def visit(browser, address: str, token: str, name: str, tree: Path, out: Path, seconds: float) -> None:
     "One notebook, from opening it to the screenshot."
     began = time.monotonic()
     page = browser.new_page()
@@ -187,6 +206,7 @@ def visit(browser, address: str, token: str, name: str, out: Path, seconds: floa
         look(page, name, *NOTEBOOKS[name])
         if name in TRIALS:
             TRIALS[name](page, name)
+        save(page, name, tree)
         print(f"ok     {name}: {cells} cells, {page.locator(FIGURES).count()} figures, {page.locator(PANELS).count()} panels ({time.monotonic() - began:.0f} s)", flush=True)
     finally:
         photograph(page, out / f"{Path(name).stem}")
@@ -215,7 +235,7 @@ def main(out: Path, names: list[str]) -> None:
                 browser = play.chromium.launch_persistent_context(f"{tmp}/browser", executable_path=BROWSER, headless=True, args=FLAGS, viewport={"width": 1280, "height": 900}, timeout=1000 * PATIENCE)
                 for name in names:
                     try:
-                        visit(browser, address, token, name, out, until - time.monotonic())
+                        visit(browser, address, token, name, Path(tmp) / "tree", out, until - time.monotonic())
                     except Error as e:
                         raise Failed(f"{name}: {e.message.splitlines()[0]}") from None
                     for page in browser.pages[1:]:

@@ -2,6 +2,7 @@
 
 python .ci/execute.py [NOTEBOOK ...], all by default"""
 
+import os
 import sys
 from pathlib import Path
 from typing import Any
@@ -46,6 +47,7 @@ def execute(path: Path, folder: Path) -> None:
 
 def main() -> None:
     """Execute the notebooks that the command line names, or all."""
+    os.environ["IN_TEST"] = "1"  # as nbdev_test does: tutorials train anew, in a temporary folder
     for path in map(Path, sys.argv[1:]) if sys.argv[1:] else sorted((ROOT / "nbs").rglob("*.ipynb")):
         path = path.resolve()
         if any(part.startswith((".", "_")) for part in path.relative_to(ROOT).parts):
