@@ -9,6 +9,7 @@ import shutil
 import subprocess
 import sys
 import traceback
+import warnings
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
@@ -240,6 +241,7 @@ def process_notebooks() -> Path:
 
             os.chdir(ROOT)
             sys.path.insert(0, str(ROOT))
+            warnings.filterwarnings("ignore", "Found cells containing imports")  # pages.py finds those that do harm
             proc_nbs(n_workers=0)
             code = 0
         except Exception:
@@ -255,8 +257,10 @@ def link_within(tree: Path) -> None:
     """Make nbdev's links to functions relative: the site works at any address, and as a folder."""
     config = get_config(path=ROOT)
     site = re.escape(f"]({config.doc_host}{config.doc_baseurl}/")
+    method = rf"({site}[^)#]*#\w+)\.\w+\)"  # has no heading: the link leads to its class
     for path in tree.rglob("*.ipynb"):
         up = "../" * (len(path.relative_to(tree).parts) - 1) or "./"
+        change_texts(path, partial(re.sub, method, r"\1)"))
         change_texts(path, partial(re.sub, site, f"]({up}"))
 
 

@@ -16,6 +16,7 @@ ROOT = Path(__file__).resolve().parents[2]
 COPY = 'git ls-files -z --cached --others --exclude-standard | xargs -0 cp --parents -t "$0"; cd "$0"; git init -q'
 # Of nbdev, Quarto and widgets.
 MARKERS = re.compile(r"`?\{python\}|^:::|\{fig-alt=|\{\.btn|^#\| |\{\{<|VBox\(|output-file:", re.M)
+EXPLAINS_MARKERS = "prose.html"
 
 
 class Page(HTMLParser):
@@ -45,8 +46,8 @@ class Page(HTMLParser):
             self.inside.pop()
 
     def handle_data(self, data: str) -> None:
-        """Collect prose."""
-        if not self.inside:
+        """Collect prose, and inline expressions that nobody has filled in: Quarto sets them as code."""
+        if not self.inside or (self.inside == ["code"] and data.startswith("{python} ")):
             self.prose.append(data)
 
 
@@ -80,7 +81,7 @@ class Site:
     def raw(self) -> list[str]:
         """Markers that a reader sees."""
         found = ((path, MARKERS.search("".join(page.prose))) for path, page in self.pages.items())
-        return [f"{path.name}: {marker[0]!r}" for path, marker in found if marker]
+        return [f"{path.name}: {marker[0]!r}" for path, marker in found if marker and path.name != EXPLAINS_MARKERS]
 
 
 class Built(unittest.TestCase):
