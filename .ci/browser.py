@@ -217,6 +217,7 @@ def photograph(page, stem: Path) -> None:
     page.screenshot(path=f"{stem}.png", timeout=1000 * PATIENCE)
     height = page.evaluate("() => Math.max(900, ...[...document.querySelectorAll('.jp-WindowedPanel-inner')].map(p => p.scrollHeight + 150))")
     page.set_viewport_size({"width": 1280, "height": min(height, 6000)})
+    page.evaluate("() => document.querySelectorAll('.jp-WindowedPanel-outer').forEach(p => p.scrollTo(0, 0))")
     page.wait_for_timeout(500)
     page.screenshot(path=f"{stem}-whole.png", timeout=1000 * PATIENCE)
 

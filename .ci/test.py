@@ -393,6 +393,8 @@ def main() -> None:
         tests = [test for test in tests if not test.is_slow]
     elif what == "rest":
         tests = [test for test in tests if test.is_slow or test.slow_cells]
+    if not part:  # the browser runs this one
+        tests = [test for test in tests if test.name != "tutorials/first_run"]
     preload()
     from rscd_nb.core import prctl
 

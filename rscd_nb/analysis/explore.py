@@ -192,9 +192,10 @@ def draw_curves(
             ax.plot(x, y, color=colour, ls=dashes, lw=1.3, marker=mark, ms=3, label=name)
     if any(len(line.get_xdata()) for line in axes[3].lines):
         axes[3].set_yscale("log")
-    else:
-        place = {"ha": "center", "va": "center", "transform": axes[3].transAxes, "color": "0.4", "fontsize": 9}
-        axes[3].text(0.5, 0.5, "no distance was measured, or it is zero", **place)
+    for ax, why in zip(axes[2:], ("no time was measured", "no distance was measured, or it is zero"), strict=True):
+        if not any(len(line.get_xdata()) for line in ax.lines):
+            ax.text(0.5, 0.5, why, ha="center", va="center", transform=ax.transAxes, color="0.4", fontsize=9)
+            ax.set(xticks=[], yticks=[])
     if runs:
         names = axes[0].get_legend_handles_labels()
         fig.legend(*names, loc="outside lower center", ncols=2, fontsize=8, frameon=False)
