@@ -40,6 +40,7 @@ MEMORY = 5e9  # bytes that a test may need
 SLOW = ("experiments/", "tutorials/", "slow/", "browser", "reports")  # not for every change; how their names begin
 LONGEST = (  # begin first, so that no core is idle at the end
     "experiments/slurm",
+    "slow/site",
     "experiments/resume",
     "tutorials/fine_tune_gpt2",
     "reference",
@@ -392,6 +393,8 @@ def main() -> None:
         tests = [test for test in tests if not test.is_slow]
     elif what == "rest":
         tests = [test for test in tests if test.is_slow or test.slow_cells]
+    if not part:  # the browser runs this one
+        tests = [test for test in tests if test.name != "tutorials/first_run"]
     preload()
     from rscd_nb.core import prctl
 
