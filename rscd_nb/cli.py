@@ -442,7 +442,7 @@ def init_command(
     from rscd_nb.files import lay_out
 
     lay_out(folder)
-    print(f"config/, docs/, nbs/ and slurm/ are in {folder.absolute()}; next: rscd train, or jupyter lab nbs/start.ipynb")
+    print(f"config/, docs/, nbs/ and slurm/ are in {folder.absolute()}; next: rscd train, or jupyter lab --ContentsManager.pre_save_hook=rscd_nb.lab.before_saving nbs/start.ipynb")
 
 # %% ../nbs/80_cli.ipynb #7d1e5a90
 @app.command("study")
@@ -727,7 +727,8 @@ def main() -> None:
         if isinstance(stream, TextIOWrapper):
             stream.reconfigure(errors="replace")  # what the terminal's encoding lacks is shown as "?"
     logger.remove()
-    logger.add(Unfailing(sys.stderr), format="{message}", level="INFO")
+    is_news = lambda line: not line["extra"].get("is_repeated") or line["level"].name != "INFO" or line["message"].startswith("waiting")
+    logger.add(Unfailing(sys.stderr), format="{message}", level="INFO", filter=is_news)
     try:
         app(prog_name="rscd")
     except UserError as e:

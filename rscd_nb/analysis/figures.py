@@ -25,6 +25,7 @@ from ..methods import in_words, label_ends, spread_out
 _COLOURS = {  # the last word of a label that is here decides
     "DDP": "#D55E00",
     "All-Reduce": "#D55E00",
+    "by machines": "#009988",
     "PowerSGD": "#E69F00",
     "gossip": "#0072B2",
     "Gossip": "#0072B2",
@@ -161,7 +162,7 @@ def draw_race(
     fig, ax = plt.subplots(figsize=(8, 4), layout="constrained")
     for label, words in reached.items():
         curve = rows[rows["label"] == label].groupby("seconds")["top1"].agg(["min", "mean", "max"])
-        colour, is_variant = _colour(label), label not in ("DDP", "gossip", "DDP with PowerSGD")
+        colour, is_variant = _colour(label), "larger batch" in label
         ax.fill_between(curve.index, curve["min"], curve["max"], color=colour, alpha=0.2, lw=0)
         ax.plot(curve["mean"], "--" if is_variant else "-", color=colour, marker="o", ms=3, label=f"{label}: {words}")
     ax.axhline(target, color="0.4", lw=1, ls=":")

@@ -35,11 +35,14 @@ RACERS = {  # by arm of config/study/race.toml; two had eight epochs, as six wer
     "race_allreduce": Racer("DDP", BENCH, "All-Reduce"),
     "race_powersgd8": Racer("DDP with PowerSGD", BENCH, "PowerSGD 8"),
 }
+BY_MACHINES = {  # the same mean gradient by a shorter way, so the accuracy of the same runs
+    "race_allreduce": Racer("DDP by machines", BENCH, "DDP by machines"),
+    "race_allreduce_large_longer": Racer("DDP by machines, larger batch", LARGE, "DDP by machines"),
+}
 
 # %% ../../nbs/analysis/73_race.ipynb #c2181f9d
-def _seconds_after(run: Run, steps: float, of_step: dict[tuple[str, str], float]) -> float:
+def _seconds_after(run: Run, racer: Racer, steps: float, of_step: dict[tuple[str, str], float]) -> float:
     "Seconds that a run's first steps take. PowerSGD and local SGD begin with some of DDP."
-    racer = RACERS[run.record["arm"]]
     is_late = racer.method.startswith(("PowerSGD", "local SGD"))
     begins = is_late * run.record["config"]["train"]["sync_epochs"] * run.steps_per_epoch
     first = min(steps, begins)
@@ -59,11 +62,13 @@ def race(
     for run in runs:
         if (arm := run.record["arm"]) not in RACERS:
             continue
-        racer, clock = RACERS[arm], bool(run.setting.network)
-        about = {"label": racer.label, "seed": run.seed, "clock": clock, "step": of_step[racer.bench, racer.method]}
-        for line in run.scores:
-            seconds = line["train_seconds"] if clock else _seconds_after(run, line["step"], of_step)
-            table.append(about | {"steps": line["step"], "seconds": seconds, "top1": line["top1"]})
+        clock = bool(run.setting.network)
+        racers = [RACERS[arm], BY_MACHINES[arm]] if arm in BY_MACHINES and not clock else [RACERS[arm]]
+        for racer in racers:
+            about = {"label": racer.label, "seed": run.seed, "clock": clock, "step": of_step[racer.bench, racer.method]}
+            for line in run.scores:
+                seconds = line["train_seconds"] if clock else _seconds_after(run, racer, line["step"], of_step)
+                table.append(about | {"steps": line["step"], "seconds": seconds, "top1": line["top1"]})
     return pd.DataFrame(table)
 
 # %% ../../nbs/analysis/73_race.ipynb #7cb5de2f

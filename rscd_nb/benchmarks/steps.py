@@ -10,6 +10,7 @@ __all__ = ['random_batch', 'InScript', 'Inside', 'ByMachines', 'set_up', 'check_
 import gc
 import math
 import time
+import warnings
 from collections.abc import Sequence
 
 import torch
@@ -81,7 +82,10 @@ class ByMachines(Alone):
 
     def __init__(self, model: nn.Module, cfg: TrainConfig, steps_per_epoch: int, world: World) -> None:
         super().__init__(model, cfg, steps_per_epoch, world)
-        self._forward = parallelize(self.model, "ddp-machines", gradient_as_bucket_view=True, broadcast_buffers=False)
+        with warnings.catch_warnings(action="ignore", category=FutureWarning):  # as in `AllReduce`
+            self._forward = parallelize(
+                self.model, "ddp-machines", gradient_as_bucket_view=True, broadcast_buffers=False
+            )
 
 
 _MAKERS = {  # what is no strategy of a run

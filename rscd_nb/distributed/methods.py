@@ -26,7 +26,7 @@ from .collectives import gather
 from .compression import find_wire
 from .data_parallel import GossipDataParallel
 from .ddp_interface import TorchDDP
-from .transport import Machine, count_workers, whereabouts
+from .transport import Machine, count_workers, swap, whereabouts
 
 # %% ../../nbs/distributed/methods.ipynb #0a092824
 class DiLoCoDataParallel(GossipDataParallel):
@@ -172,7 +172,13 @@ class MachineMean:
             dist.reduce(gradients, machine.first, group=machine.group)
         if machine.is_first:
             mean = gradients.div_(self.workers)
-            if len(machine.sizes) > 1:
+            if len(machine.sizes) == 2:  # one trip over the line, where a ring takes two
+                sent = mean.to(self.dtype)
+                arrived = torch.empty_like(sent)
+                for work in swap(sent, arrived, machine.firsts[1 - machine.model_rank], self.between):
+                    work.wait()
+                mean.copy_(sent).add_(arrived)
+            elif len(machine.sizes) > 2:
                 sent = mean.to(self.dtype)
                 dist.all_reduce(sent, group=self.between)
                 mean.copy_(sent)

@@ -108,11 +108,11 @@ class Workers:
         if self.size == 1:
             return [mine]
         self._meetings += 1
-        store = self.store
+        store: Any = self.store
         keys = [f"meeting-{self._meetings}/{rank}" for rank in range(self.size)]
         store.set(keys[self.rank], json.dumps([call, mine]))
         self._await(call, store, keys)
-        calls, brought = zip(*(json.loads(store.get(key)) for key in keys))
+        calls, brought = zip(*(json.loads(value) for value in store.multi_get(keys)))
         for rank, other in enumerate(calls):
             if other != calls[0]:
                 where = f"worker 0 has come to {calls[0]}, and worker {rank} to {other}"
@@ -126,13 +126,13 @@ class Workers:
         asked: int | None,  # the number of passes after which the answers were given; None: ask nothing
     ) -> list[Any]:  # of each worker
         "Compare what workers have seen. Who asks for an earlier number waits for nobody who is a step behind."
-        store = dist.PrefixStore("backward", self.store)
+        store: Any = dist.PrefixStore("backward", self.store)
         store.set(f"{number}/{self.rank}", json.dumps(mine))
         if asked is None:
             return []
         keys = [f"{asked}/{rank}" for rank in range(self.size)]
         self._await("backward()", store, keys)
-        return [json.loads(store.get(key)) for key in keys]
+        return [json.loads(value) for value in store.multi_get(keys)]
 
     def stop_comparing(self, number: int) -> None:
         "Answer None to all comparisons after so many backward passes: this worker has no batch left."

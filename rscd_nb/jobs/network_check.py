@@ -78,10 +78,10 @@ def try_connection(
         try:
             delay = min(_seconds_for(stream, 1) for _ in range(3))
             size, rate, total = _FIRST, 0.0, 0.0
-            while total < _ENOUGH:
+            while total < _ENOUGH + min(25 * delay, 3):  # TCP takes round trips to gather speed
                 seconds = _seconds_for(stream, size)
                 rate, total = max(rate, size / max(seconds - delay, seconds / 2)), total + seconds
-                if seconds < _SHORT and size < _MOST:
+                if seconds < _SHORT + 5 * delay and size < _MOST:
                     size *= 4
         except OSError:
             return {"fault": "large messages"}

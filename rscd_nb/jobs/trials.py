@@ -20,6 +20,7 @@ from typing import Any
 
 import numpy as np
 import torch
+from loguru import logger
 
 from ..core import Stopped, UserError, check_folder, write_atomic
 from ..distributed.methods import METHODS, POWERSGD_RANK, find_method, powersgd_bytes, ring_factor
@@ -44,6 +45,17 @@ def parse_duration(text: str) -> float:  # seconds; raises UserError
     return float(found[1]) * {"s": 1, "m": 60, "h": 3600}[found[2][0]]
 
 
+def _without_pauses(
+    seconds: np.ndarray,  # of each step
+    period: int,  # steps between two exchanges
+) -> np.ndarray:
+    "Times with the longest few as usual: compiling, and the checks after 4, 8, 16, ... steps, fade in a long training."
+    usual = np.resize([np.median(seconds[k::period]) for k in range(min(period, len(seconds)))], len(seconds))
+    longest = np.argsort(usual - seconds)[: len(seconds).bit_length()]
+    seconds[longest] = np.minimum(seconds, usual)[longest]
+    return seconds
+
+
 def _trial_of(method: str, notes: Sequence[dict[str, Any]]) -> Trial:  # raises UserError
     "What all workers have noted, in one. The warm-up counts as usual steps: a long training would not feel it."
     steps = min(len(note["losses"]) for note in notes)
@@ -54,7 +66,7 @@ def _trial_of(method: str, notes: Sequence[dict[str, Any]]) -> Trial:  # raises 
     if not is_finite[-3:].any():
         raise UserError(f"the loss was no number from step {is_finite.argmin() + 1} on.")
     losses = np.interp(range(steps), is_finite.nonzero()[0], losses[is_finite])  # a single overflow does no harm
-    seconds = np.diff(notes[0]["times"][WARM_UP:steps])
+    seconds = _without_pauses(np.diff(notes[0]["times"][WARM_UP:steps]), notes[0]["period"])
     times = np.cumsum([*[seconds.mean()] * (WARM_UP + 1), *seconds])
     sent, has_one_model = max(note["bytes"] for note in notes), all(note["averaged"] for note in notes)
     return Trial(method, times.tolist(), losses.tolist(), sent, has_one_model, notes[0]["is_whole"])
@@ -82,11 +94,11 @@ class Probe:
         size, ring = 4 * sum(shape.numel() for shape in self.shapes), ring_factor(self.workers)
         if self.machines == 1:  # messages take the processors' time, not a cable's
             return self.computing
-        if method == "powersgd":  # three sums in turn, after the backward pass
+        if method == "powersgd":  # three sums in turn, each there and back, after the backward pass
             factors = powersgd_bytes([shape for shape in self.shapes if shape], POWERSGD_RANK)
-            return self.computing + ring * factors / self.rate + 3 * self.delay
-        sent = {"ddp": ring * size, "decent-dp": size}.get(method, 0)
-        return max(self.computing, sent / self.rate)
+            return self.computing + ring * factors / self.rate + 6 * self.delay
+        sending = {"ddp": ring * size / self.rate + 2 * self.delay, "decent-dp": size / self.rate}
+        return max(self.computing, sending.get(method, 0))
 
     def why_not(self, method: str, trials: Sequence[Trial]) -> str:  # empty: it can win
         "The reason to leave a method out."
@@ -196,7 +208,7 @@ class Comparison:
         notes = self._measure(Plan("", method="none"), folder, min(self.seconds, _PROBE_SECONDS))
         if min(len(note["times"]) for note in notes) < WARM_UP + 2:
             raise UserError(_TOO_SHORT)
-        computing = max(fmean(np.diff(note["times"][WARM_UP:])) for note in notes)
+        computing = max(fmean(_without_pauses(np.diff(note["times"][WARM_UP:]), 1)) for note in notes)
         first, shapes = notes[0], [torch.Size(shape) for shape in notes[0]["shapes"]]
         probe = Probe(computing, first["rate"], first["delay"], shapes, len(notes), int(self.machines or 1))
         _say(str(probe))
@@ -211,7 +223,8 @@ class Comparison:
         _say(f"{label}, for {self.seconds:g} s or to the script's end")
         try:
             plan = plan_for(method, {}, on_machines=bool(self.machines))
-            return _trial_of(method, self._measure(plan, self.out / method, self.seconds))
+            with logger.contextualize(is_repeated=True):  # machines meet as they did for the probe
+                return _trial_of(method, self._measure(plan, self.out / method, self.seconds))
         except (Interrupted, Stopped):
             raise
         except (UserError, RunFailed) as e:

@@ -38,7 +38,7 @@ class Compare(unittest.TestCase):
             for machine in machines:
                 (machine.folder / "train.py").write_text(SCRIPT)
             typed, end = [machine.rscd(LINE) for machine in machines], time.monotonic() + LIMIT
-            while machines[1].log.read_text().count("desk1 and desk2 begin") < 3 or not has_worker(typed[1]):
+            while "gossip, for 2 s" not in machines[1].log.read_text() or not has_worker(typed[1]):
                 self.assertTrue(typed[1].poll() is None and time.monotonic() < end, machines[1].log.read_text())
                 time.sleep(0.1)
             machines[1].press_ctrl_c()  # after the probe and DDP, while gossip begins
