@@ -49,11 +49,12 @@ _RENEWAL = 100  # exchanges of a bucket until the first worker of a machine give
 
 def _option(name: str) -> Any:
     "An attribute of the model that is one of its options."
-    return property(
-        lambda model: getattr(model._options, name),
-        lambda model, value: setattr(model._options, name, value),
-        doc="As the argument of this name.",
-    )
+
+    def get(self: Any) -> Any:
+        "As the argument of this name."
+        return getattr(self._options, name)
+
+    return property(get, lambda self, value: setattr(self._options, name, value))
 
 
 def _finish_exchanges(buckets: list[GossipBucket]) -> None:
