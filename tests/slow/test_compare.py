@@ -27,8 +27,10 @@ LINE = "compare --machines 2 --meet desk1 --nproc 1 --for 2s --methods ddp-machi
 
 
 def has_worker(launcher):
+    """Whether a worker is past Python's own start, and imports torch."""
     with suppress(psutil.Error):
-        return any("execute_script" in " ".join(p.cmdline()) for p in psutil.Process(launcher.pid).children(True))
+        workers = [p for p in psutil.Process(launcher.pid).children(True) if "execute_script" in " ".join(p.cmdline())]
+        return any("libtorch" in part.path for worker in workers for part in worker.memory_maps())
 
 
 @unittest.skipIf(obstacle(), "no network namespaces here")
