@@ -418,18 +418,19 @@ def check_compression(
     name: str,  # as the user wrote it
     wire: type[Wire],  # its class
     topology: Topology,  # in which messages travel
+    option: str = "train.wire",  # as the user calls it, for the sentence of an error
 ) -> None:  # raises UserError
     "Refuse a compression that cannot mix weights, or not in groups of this size."
     largest = max(len(g) for groups in topology.rounds for g in groups)
     if wire.changes_only:
-        raise UserError(f"train.wire {name} is for strategy diloco; choose int2 for short messages, or another wire.")
+        raise UserError(f"{option} {name} is for strategy diloco; choose int2 for short messages, or another one.")
     if wire.sums and wire.mix is not Wire.mix and largest > 2:
         raise UserError(
-            f"train.wire {name} has a `mix` of its own, but messages of {topology.name}'s groups of {largest} would be "
+            f"{option} {name} has a `mix` of its own, but messages of {topology.name}'s groups of {largest} would be "
             "summed on the way; set sums = False in its class."
         )
     if wire.pairs_only and largest > 2:
         raise UserError(
-            f"train.wire {name} is for pairs, but {topology.name} has groups of {largest}; "
-            "choose ring, one-peer-exp or random-matching, or another wire."
+            f"{option} {name} is for pairs, but {topology.name} has groups of {largest}; "
+            "choose ring, one-peer-exp or random-matching, or another compression."
         )

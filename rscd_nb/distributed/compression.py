@@ -433,11 +433,12 @@ WIRES = {"fp32": Wire, "bf16": Bf16, "int8": Int8, "int4": Int4, "int2": Int2, "
 
 def find_wire(
     name: str,  # one of WIRES, or FILE.py:CLASS
+    option: str = "train.wire",  # as the user calls it, for the sentence of an error
 ) -> type[Wire]:  # raises UserError
     "A wire's class."
-    wire = find("train.wire", name, WIRES)
+    wire = find(option, name, WIRES)
     if not (isinstance(wire, type) and issubclass(wire, Wire)):
         raise UserError(
-            f"train.wire {name} is not a subclass of rscd_nb.distributed.compression.Wire; derive your class from it."
+            f"{option} {name} is not a subclass of rscd_nb.distributed.compression.Wire; derive your class from it."
         )
     return wire

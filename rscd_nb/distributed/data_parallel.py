@@ -36,7 +36,7 @@ from .options import default_topology as default_topology
 from .process_group import World, keep_freed_memory
 from .topology import Topology
 from .transport import Exchange, MemoryExchange, Pending, count_workers, equal_machines, whereabouts
-from .workers import Workers, in_arguments
+from .workers import Workers
 from ..models.noise import GradientNoise, remove_noise
 
 # Exchanges have a communicator of their own beside the script's: NCCL may lock up, unless it starts their kernels in
@@ -367,7 +367,7 @@ class GossipDataParallel(DDPInterface):
             for name, p in module.named_parameters():
                 alike[f"the weight {name}"] = f"{tuple(p.shape)} {p.dtype}{'' if p.requires_grad else ' frozen'}"
         except UserError as e:
-            alike = in_arguments(str(e))
+            alike = str(e)
         with workers.communication():
             workers.check_alike("GossipDataParallel(...)", alike)
             if init_sync:
@@ -387,7 +387,7 @@ class GossipDataParallel(DDPInterface):
         return machines
 
     def _check_compression(self, name: str) -> None:  # raises UserError
-        check_compression(name, find_wire(name), self.topology)
+        check_compression(name, find_wire(name, "compression"), self.topology, "compression")
 
     def _join_machine(self, machines: tuple[int, ...] | None) -> None:
         if machines:

@@ -54,8 +54,8 @@ class DiLoCoDataParallel(GossipDataParallel):
         )
 
     def _check_compression(self, name: str) -> None:  # raises UserError
-        if find_wire(name).pairs_only:
-            raise UserError(f"train.wire {name} cannot carry the mean change of all workers; choose fp32 or int4.")
+        if find_wire(name, "compression").pairs_only:
+            raise UserError(f"compression {name} cannot carry the mean change of all workers; choose fp32 or int4.")
 
     def _plan_buckets(self, named: Sequence[tuple[str, Tensor]]) -> list[tuple[list[tuple[str, Tensor]], int]]:
         size_mb = sum(p.numel() for _, p in named) * 4 / 2**20

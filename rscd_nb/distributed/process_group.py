@@ -196,12 +196,12 @@ def _why_silent(silent: list[int], wait: timedelta) -> PeerSilent:
     if not silent:
         return PeerSilent(
             f"every worker waited {seconds} for a message of another, so the run ended; "
-            "see to the network between the nodes, or raise train.timeout if it was only slow."
+            "see to the network between the nodes, or raise timeout if it was only slow."
         )
     who = f"worker{'s' * (len(silent) > 1)} {', '.join(map(str, silent))}"
     return PeerSilent(
         f"no answer from {who} for {seconds}, so the run ended; "
-        "look at the end of that worker's log, or raise train.timeout if it was only slow."
+        "look at the end of that worker's log, or raise timeout if it was only slow."
     )
 
 

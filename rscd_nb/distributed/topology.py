@@ -131,7 +131,7 @@ def _alternating_exp_ring(n: int, per_node: int) -> _Rounds:
         fits = f"2, 4, 8, ... nodes with at least 2 workers each, not {nodes} node{'s' * (nodes > 1)} of {per_node}"
         raise UserError(
             f"topology alternating-exp-ring needs {fits}; "
-            "use one-peer-exp, or set train.workers_per_node to try it on one machine."
+            "use one-peer-exp, or set workers_per_node to try it on one machine."
         )
     inside = [tuple(range(i * per_node, (i + 1) * per_node)) for i in range(nodes)]
     rounds, turn = [], 0
@@ -209,7 +209,7 @@ def make_topology(
     workers_per_node: int | None = None,  # None: all on one node
 ) -> Topology:  # raises UserError for an impossible size
     "The meetings of `world_size` workers. A single worker meets nobody, whatever the name."
-    function, per_node = find("train.topology", name, TOPOLOGIES), workers_per_node or world_size
+    function, per_node = find("topology", name, TOPOLOGIES), workers_per_node or world_size
     if world_size == 1:
         return Topology(name, 1, (((0,),),))
     if world_size % per_node:

@@ -25,14 +25,6 @@ from .process_group import Heartbeat, PeerSilent, World, split_timeout, why_no_m
 from .topology import Topology
 from .transport import Exchange, Machine, MachineExchange, MemoryExchange
 
-# %% ../../nbs/distributed/workers.ipynb #7c9772ac
-def in_arguments(sentence: str) -> str:
-    "A sentence about a configuration's keys, in the words of `GossipDataParallel`'s arguments."
-    names = {"train.wire_rank": "compression_rank", "train.wire": "compression", "train.": ""}
-    for key, argument in names.items():
-        sentence = sentence.replace(key, argument)
-    return sentence
-
 # %% ../../nbs/distributed/workers.ipynb #84bbc72e
 class Workers:
     "The processes that train a model together."
@@ -204,7 +196,7 @@ class Workers:
             why = why_no_message(e, store, self.world, *split_timeout(self.timeout), heartbeat)
             if why is None:
                 raise
-            sentence = in_arguments(str(why))
+            sentence = str(why)
             if isinstance(why, PeerSilent) and "no answer" in sentence:
                 sentence += (
                     " If it had fewer batches than the others, train inside `with model.join():`. If it stopped early "
