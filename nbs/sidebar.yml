@@ -73,11 +73,11 @@ website:
           - distributed/workers.ipynb
           - distributed/collectives.ipynb
           - distributed/process_group.ipynb
-          - distributed/optimizer_hooks.ipynb
           - distributed/loop_monitor.ipynb
           - distributed/loop_check.ipynb
           - distributed/buffers.ipynb
           - distributed/ddp_interface.ipynb
+          - 07_torch_patches.ipynb
           - distributed/methods.ipynb
           - distributed/several_machines.ipynb
           - distributed/other_loops.ipynb

@@ -68,7 +68,7 @@ _MOVED = {  # earlier modules of `distributed`, and their places
     "parallel": "algorithms.strategy",
     "powersgd": "distributed.methods",
     "simulate": "algorithms.simulate",
-    "steps": "distributed.optimizer_hooks",
+    "steps": "distributed.loop_monitor",
     "strategies": "algorithms.registry",
     "weights": "distributed.bucket",
     "wire": "distributed.compression",

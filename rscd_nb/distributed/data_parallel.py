@@ -132,7 +132,7 @@ class GossipDataParallel(DDPInterface):
 
     # A step: mix, update, send. An algorithm of one's own overrides these.
     #
-    # No gradient travels. `optimizer.step()` puts it into this worker's weights, and torch's hook (optimizer_hooks)
+    # No gradient travels. `optimizer.step()` puts it into this worker's weights, and torch's hook (loop_monitor)
     # has `LoopMonitor.end_step` call `send`. `GossipBucket.send` rounds the change (`Quantized.encode` in compression)
     # and starts the message (`Exchange.start` in transport). The peer calls `mix`: before its next forward pass with
     # order atc (adapt, then combine), before its next update with awc (adapt while communicating).

@@ -9,10 +9,12 @@ __all__ = []
 import gc
 import math
 import time
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import cache
 from inspect import signature, unwrap
+from statistics import median_high
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
@@ -24,7 +26,6 @@ from torch.optim import Optimizer
 
 from .buffers import Buffers
 from .collectives import BackwardPasses, GradientMean
-from .optimizer_hooks import Cycle
 from .workers import Workers
 from ..models.noise import finds_squares, remembers_squares
 
@@ -322,6 +323,32 @@ def unlike_rates(
                     "`with model.averaged():`"
                 )
     return ""
+
+# %% ../../nbs/distributed/loop_check.ipynb #bfb40c7b
+class Cycle:
+    "Backward passes between two steps."
+
+    def __init__(self) -> None:
+        self.passes = 0  # since the last step
+        self._counts: deque[int] = deque(maxlen=9)  # before the latest steps
+
+    def backward(self) -> None:
+        "Note the end of a backward pass."
+        self.passes += 1
+
+    def step(self) -> None:
+        "Note a step."
+        if self.passes:  # 0: another optimizer has stepped after the same pass
+            self._counts.append(self.passes)
+        self.passes = 0
+
+    def forward(self) -> bool:  # whether the step before was left out
+        "Note the begin of a forward pass."
+        is_known = len(self._counts) > 1  # what comes before the first step may be unlike the rest
+        is_left_out = is_known and self.passes >= median_high(self._counts)
+        if is_left_out:
+            self.passes = 0
+        return is_left_out
 
 # %% ../../nbs/distributed/loop_check.ipynb #e5acb1f2
 _APART = 10  # backward passes between workers

@@ -8,7 +8,7 @@ __all__ = []
 # %% ../../nbs/distributed/loop_monitor.ipynb #a4be944b
 import itertools
 import weakref
-from collections.abc import Generator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cache, partial
 from typing import Any
@@ -19,17 +19,29 @@ from loguru import logger
 from torch import Tensor, nn
 from torch.distributed.algorithms.join import Join, JoinHook
 from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 from ..core import UserError
 from .bucket import GossipBucket, SharedMoment
 from .buffers import Buffers, LatestInputs
 from .loop_check import GradientSharing, optimizers_of, shares_moment
-from .optimizer_hooks import model_numbers, watch_loops, weights_of, wrapped_models
 from .workers import Workers
 from ..models.noise import remembers_squares
+from ..torch_patches import hooked_steps, wrap_clipping, wrap_scaler_step
 
 # %% ../../nbs/distributed/loop_monitor.ipynb #97ee005b
 _SMALL, _SELDOM = 2**18, 32  # weights and backward passes: their mean costs as much as a step of DDP
+_numbers = itertools.count()
+_monitors: weakref.WeakValueDictionary[int, "LoopMonitor"] = weakref.WeakValueDictionary()  # in the order of making
+
+
+def _monitors_of(optimizer: Optimizer) -> list["LoopMonitor"]:
+    "The monitors of the models whose weights an optimizer steps, in the same order on all workers."
+    return [monitor for _, monitor in sorted(_monitors.items()) if monitor.is_trained_by(optimizer)]
+
+
+def _weights_of(optimizer: Optimizer) -> Iterator[Tensor]:
+    return (p for group in optimizer.param_groups for p in group["params"])
 
 
 def _call(method: WeakMethod) -> None:
@@ -48,7 +60,7 @@ def _tell_of_correction(workers: int) -> None:
 
 def _weights_loaded(module: nn.Module, incompatible_keys: Any) -> None:
     "Remember that a wrapped module was given other weights: its peers remember the old ones."
-    for monitor in wrapped_models.values():
+    for monitor in _monitors.values():
         if monitor.model.module is module:
             monitor.has_new_weights = True
 
@@ -74,6 +86,74 @@ def _deferred(buckets: list[GossipBucket]) -> Generator[None]:
         bucket.flat.copy_(weights)
         bucket.write_weights()
 
+# %% ../../nbs/distributed/loop_monitor.ipynb #f4be0e1c
+class _Step(dict):
+    "A call of `optimizer.step`: its keyword arguments, and its place among the steps that are running."
+
+    running: weakref.WeakValueDictionary[int, "_Step"] = weakref.WeakValueDictionary()  # by id, outermost first
+
+    def __init__(self, optimizer: Optimizer, kwargs: dict[str, Any]) -> None:
+        super().__init__(kwargs)
+        self.optimizer = optimizer
+        functions = hooked_steps(type(optimizer)) or [type(optimizer).step]
+        steps = list(self.running.values())
+        own = [k for k, step in enumerate(steps) if step.optimizer is optimizer]
+        if len(own) >= len(functions):  # no base class is left to step: these have raised, and a traceback holds them
+            for step in steps[own[0] :]:
+                step.end()
+            own = []
+        self.is_torchs = functions[len(own)].__module__.startswith("torch.optim.")
+        around = {id(p) for step in self.running.values() for p in _weights_of(step.optimizer)}
+        self.is_outermost = not around or around.isdisjoint(map(id, _weights_of(optimizer)))
+        self.running[id(self)] = self
+
+    def end(self) -> None:
+        self.running.pop(id(self), None)
+
+# %% ../../nbs/distributed/loop_monitor.ipynb #916ae14d
+def _before_step(optimizer: Optimizer, args: tuple, kwargs: dict) -> tuple[tuple, dict] | None:
+    "Have models prepare for new weights, now or when the closure has computed the gradients."
+    if not (monitors := _monitors_of(optimizer)):
+        return None
+    step = _Step(optimizer, kwargs)
+    waiting: list[Callable[[], None]] = []
+    if step.is_outermost:
+        waiting += [partial(monitor.begin_step, optimizer) for monitor in monitors]
+    if step.is_torchs:
+        waiting += [partial(monitor.correct, optimizer, False) for monitor in monitors]
+
+    def prepare() -> None:
+        while waiting:  # a closure may be called several times a step
+            waiting.pop(0)()
+
+    closure: Any = kwargs.get("closure") or next(filter(callable, args[1:]), None)
+
+    def closure_then_prepare() -> Any:
+        loss = closure()
+        prepare()
+        return loss
+
+    if closure is None or not waiting:
+        prepare()
+    elif "closure" in kwargs:
+        step["closure"] = closure_then_prepare
+    else:
+        args = tuple(closure_then_prepare if arg is closure else arg for arg in args)
+    return args, step
+
+
+def _after_step(optimizer: Optimizer, args: tuple, kwargs: dict) -> None:
+    "Have models send their new weights."
+    if not (monitors := _monitors_of(optimizer)):
+        return
+    step = kwargs if isinstance(kwargs, _Step) else _Step(optimizer, kwargs)  # another hook has replaced them
+    step.end()
+    for monitor in monitors:
+        if not step.is_torchs:
+            monitor.correct(optimizer, after_step=True)
+        if step.is_outermost:
+            monitor.end_step(optimizer)
+
 # %% ../../nbs/distributed/loop_monitor.ipynb #a4f6089e
 class LoopMonitor:
     "Tells a `GossipDataParallel` what the training loop does."
@@ -98,11 +178,11 @@ class LoopMonitor:
         share_weights = partial(_call, WeakMethod(self._share_weights))
         settings = model.correct_noise, model.find_unused_parameters
         self.gradients = GradientSharing(self._workers, *settings, self.buffers, share_weights)
-        watch_loops()
+        _watch_loops()
         model.module.register_load_state_dict_post_hook(_weights_loaded)
-        number = next(model_numbers)
-        wrapped_models[number] = self
-        weakref.finalize(model, wrapped_models.pop, number, None)
+        number = next(_numbers)
+        _monitors[number] = self
+        weakref.finalize(model, _monitors.pop, number, None)
 
     # steps
 
@@ -280,14 +360,14 @@ class LoopMonitor:
         size = sum(len(group["params"]) for group in optimizer.param_groups)
         if optimizer not in self._stepped_by and self._strangers.get(optimizer) != size:
             trained = {id(p) for p in self.model.module.parameters() if p.requires_grad}
-            if any(id(p) in trained for p in weights_of(optimizer)):
+            if any(id(p) in trained for p in _weights_of(optimizer)):
                 return True
             self._strangers[optimizer] = size
         return optimizer in self._stepped_by
 
     def _buckets_of(self, optimizer: Optimizer) -> list[GossipBucket]:
         "The buckets that an optimizer steps; those of weights that are stepped for the first time are made."
-        ids = [id(p) for p in weights_of(optimizer) if p.requires_grad]
+        ids = [id(p) for p in _weights_of(optimizer) if p.requires_grad]
         known, buckets = self._stepped_by.get(optimizer, (None, []))
         if known != ids:  # a new optimizer, or one with other weights to train
             buckets = self._divide(set(ids), optimizer)
@@ -359,7 +439,7 @@ class LoopMonitor:
         names = {id(p): name for name, p in self.model.module.named_parameters()}
         found = {}
         for optimizer in optimizers_of(self.model.module.parameters()):
-            first = next(names[id(p)] for p in weights_of(optimizer) if id(p) in names)
+            first = next(names[id(p)] for p in _weights_of(optimizer) if id(p) in names)
             found[f"{type(optimizer).__name__} of {first}"] = optimizer
         return found
 
@@ -395,6 +475,37 @@ class LoopMonitor:
         if suits and not (self._is_corrected or shares_moment(optimizer)):
             self._observe()
             self._is_corrected = self.model._remove_noise(optimizer, after_step)
+
+# %% ../../nbs/distributed/loop_monitor.ipynb #ebebfd46
+def _scaler_step(step: Callable, scaler: Any, optimizer: Optimizer, *args: Any, **kwargs: Any) -> float | None:
+    "Exchange also if a GradScaler leaves the step out."
+    before = [(monitor, monitor.exchanged_for) for monitor in _monitors_of(optimizer)]
+    result = step(scaler, optimizer, *args, **kwargs)
+    for monitor, steps in before:
+        if monitor.exchanged_for == steps:
+            monitor.begin_step(optimizer)
+            monitor.end_step(optimizer)
+    return result
+
+
+def _clip_as_mean(
+    clip: Callable, parameters: Any, max_norm: float, total_norm: Tensor, foreach: bool | None = None
+) -> None:
+    weights = [parameters] if isinstance(parameters, Tensor) else list(parameters)
+    for _, monitor in sorted(_monitors.items()):
+        total_norm = total_norm * monitor.kept_length(weights)
+    clip(weights, max_norm, total_norm, foreach)
+    for monitor in _monitors.values():
+        monitor.note_clipping()
+
+
+@cache
+def _watch_loops() -> None:
+    "Have all optimizers of the process tell of their steps, from now on."
+    register_optimizer_step_pre_hook(torch.compiler.disable(_before_step))  # the step itself may be compiled
+    register_optimizer_step_post_hook(torch.compiler.disable(_after_step))
+    wrap_scaler_step(_scaler_step)
+    wrap_clipping(_clip_as_mean)
 
 # %% ../../nbs/distributed/loop_monitor.ipynb #e77e2cf5
 class WithoutBatches(JoinHook):
