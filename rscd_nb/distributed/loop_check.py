@@ -213,7 +213,8 @@ class LoopCheck:
         "Compare an unknown optimizer from now on."
         matters = isinstance(optimizer, Optimizer) and (self.is_strict or type(optimizer).__name__ in _NEED_ALL)
         if matters and not (self.trusts or fits(optimizer) or optimizer in self._comparisons):
-            self._comparisons[optimizer] = _Comparison(optimizer, self._fitting)
+            inside = [other for other in self._fitting if _held_by(other) & _held_by(optimizer)]
+            self._comparisons[optimizer] = _Comparison(optimizer, inside)
 
     def corrects(self, optimizer: Optimizer) -> bool:
         "Tell whether the correction for noise is known to fit."
