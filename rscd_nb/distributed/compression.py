@@ -11,6 +11,7 @@ import math
 import zlib
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -153,6 +154,13 @@ class Bf16(Wire):
     sums = False  # a sum of bf16 would be rounded on the way
 
 # %% ../../nbs/distributed/compression.ipynb #49965938
+class _Kernels(NamedTuple):
+    "`encode_in_operations` and `mix_in_operations`, each compiled into one pass over memory."
+
+    encode: Callable
+    mix: Callable
+
+
 def _positive(scales: Tensor) -> Tensor:
     "Scales to divide by: a block without any change has scale 0."
     return scales.float().clamp_min_(1e-30)
@@ -190,9 +198,13 @@ class Quantized(Wire):
         "The nearest values that can be sent."
         raise NotImplementedError
 
-    def _loops(self) -> tuple[Callable, Callable] | None:
+    def _cpu_kernels(self) -> _Kernels | None:
         "`encode` and `mix` compiled for a CPU; None: tensor operations do it."
         return None
+
+    def _rounds_as(self, kind: type["Quantized"]) -> bool:
+        "Tell whether `scale` and `snap` are those of a class: its kernels know no others."
+        return type(self).scale is kind.scale and type(self).snap is kind.snap
 
     def _parts(self, message: Tensor) -> tuple[Tensor, Tensor]:  # codes (blocks, bytes) uint8, scales (blocks, 1) bf16
         width = BLOCK * self.bits // 8
@@ -203,8 +215,8 @@ class Quantized(Wire):
     def encode(self, x: Tensor, state: list[Tensor], me: int, out: Tensor | None = None) -> Tensor:
         message = _reuse(out, len(x) // BLOCK * (BLOCK * self.bits // 8 + 2), torch.uint8, x)
         codes, scales = self._parts(message)
-        if x.device.type == "cpu" and (loops := self._loops()):
-            loops[0](_rows(x), _rows(state[me]), codes.numpy(), _bits_of(scales))
+        if x.device.type == "cpu" and (kernels := self._cpu_kernels()):
+            kernels.encode(_rows(x), _rows(state[me]), codes.numpy(), _bits_of(scales))
         else:
             self.encode_in_operations(x, state[me], codes, scales)
         return message
@@ -233,9 +245,9 @@ class Quantized(Wire):
             self._take(x, state[me], state[j], *self._parts(message), 1 / len(messages))
 
     def _take(self, x: Tensor, mine: Tensor, theirs: Tensor, codes: Tensor, scales: Tensor, share: float) -> None:
-        "Take up a share of the difference of a sender, whose copy the message brings up to date."
-        if x.device.type == "cpu" and (loops := self._loops()):
-            loops[1](_rows(x), _rows(mine), _rows(theirs), codes.numpy(), _bits_of(scales), np.float32(share))
+        "Bring the copy of a sender's weights up to date, then `x += share * (theirs - mine)`."
+        if x.device.type == "cpu" and (kernels := self._cpu_kernels()):
+            kernels.mix(_rows(x), _rows(mine), _rows(theirs), codes.numpy(), _bits_of(scales), np.float32(share))
         else:
             self.mix_in_operations(x, mine, theirs, codes, scales, share)
 
@@ -263,11 +275,11 @@ class Quantized(Wire):
         x.add_(theirs - mine, alpha=share)
 
 # %% ../../nbs/distributed/compression.ipynb #10af254f
-def _compiled(bits: int, middle: float, levels: int | None) -> tuple[Callable, Callable]:
-    "Loops of the kind; numba, which compiles them, is imported when they are wanted."
+def _compiled(bits: int, middle: float, levels: int | None) -> _Kernels:
+    "The kernels of a format. numba, which compiles them, is imported at their first use."
     from rscd_nb.distributed.kernels import encoder, mixer
 
-    return encoder(BLOCK, bits, middle, levels), mixer(BLOCK, bits, middle)
+    return _Kernels(encoder(BLOCK, bits, middle, levels), mixer(BLOCK, bits, middle))
 
 # %% ../../nbs/distributed/compression.ipynb #120b0860
 class _Linear(Quantized):
@@ -281,8 +293,8 @@ class _Linear(Quantized):
     def snap(self, change: Tensor) -> Tensor:
         return change.round_()
 
-    def _loops(self) -> tuple[Callable, Callable]:
-        return _compiled(self.bits, self.middle, self.levels)
+    def _cpu_kernels(self) -> _Kernels | None:
+        return _compiled(self.bits, self.middle, self.levels) if self._rounds_as(_Linear) else None
 
 
 class Int8(_Linear):
@@ -315,8 +327,8 @@ class Int2(Quantized):
     def snap(self, change: Tensor) -> Tensor:
         return change.floor_().clamp_(-2, 1).add_(0.5)
 
-    def _loops(self) -> tuple[Callable, Callable]:
-        return _compiled(self.bits, self.middle, None)
+    def _cpu_kernels(self) -> _Kernels | None:
+        return _compiled(self.bits, self.middle, None) if self._rounds_as(Int2) else None
 
 # %% ../../nbs/distributed/compression.ipynb #59da6d61
 class LowRank(Wire):

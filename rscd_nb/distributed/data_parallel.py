@@ -132,23 +132,26 @@ class GossipDataParallel(DDPInterface):
 
     # A step: mix, update, send. An algorithm of one's own overrides these.
     #
-    # No gradient travels. `optimizer.step()` puts it into this worker's weights, and torch's hook (loop_monitor)
-    # has `LoopMonitor.end_step` call `send`. `GossipBucket.send` rounds the change (`Quantized.encode` in compression)
-    # and starts the message (`Exchange.start` in transport). The peer calls `mix`: before its next forward pass with
-    # order atc (adapt, then combine), before its next update with awc (adapt while communicating).
+    # `optimizer.step()` puts the gradient into this worker's weights, and torch's hook has `LoopMonitor.end_step` call
+    # `send`. `GossipBucket.send` rounds the change of the weights (`Quantized.encode` in compression) and starts the
+    # message (`Exchange.start` in transport). The peer calls `mix`: before its next forward pass with order atc (adapt,
+    # then combine), before its next update with awc (adapt while communicating).
+    #
+    # Gradients travel in two cases only: inside a machine, with between="machines", and in a loop that would learn
+    # otherwise than with DDP (loop_check).
 
     def mix(
         self,
         bucket: GossipBucket,  # whose exchange may be pending
     ) -> None:
-        "Take in the peers' messages: `bucket.flat` moves to the mean of their weights and its own."
+        "Take in the messages. Of a pair, `bucket.flat += (theirs - mine) / 2`, with both weights as they were sent."
         bucket.mix(self._workers.model_rank)
 
     def update(
         self,
         bucket: GossipBucket,  # whose gradients are ready
     ) -> None:
-        "Do nothing, just before the optimizer steps: the place to change gradients."
+        "A hook before the optimizer's step, empty here: the place to change gradients."
 
     def send(
         self,
