@@ -35,6 +35,7 @@ website:
           - data/10_rscd.ipynb
           - data/11_images.ipynb
           - data/pictures.ipynb
+          - data/twins.ipynb
           - data/layouts.ipynb
           - data/12_dataset.ipynb
           - data/ground_truth.ipynb

@@ -6,6 +6,7 @@
 __all__ = []
 
 # %% ../../nbs/data/14_archives.ipynb #d91fa003
+import io
 import os
 import tempfile
 import threading
@@ -19,7 +20,18 @@ from pathlib import Path
 import pyarrow as pa
 
 from ..core import UserError, patiently
-from .dataset import FLAT, LITTER, NAMES, Listing, for_all_files, list_folder, manifest_table, splits_among
+from rscd_nb.data.dataset import (
+    FLAT,
+    LITTER,
+    NAMES,
+    NOW,
+    Listing,
+    for_all_files,
+    list_folder,
+    manifest_table,
+    rows_listed,
+    splits_among,
+)
 from .images import ENDINGS, OTHERS, Look, inspect, look_into
 from .rscd import CLASSES, label_of
 
@@ -172,4 +184,5 @@ def packed_manifest(root: Path) -> tuple[pa.Table, dict[str, Item], list[str]]: 
     files = {path: known.get(path) or Item(path, 0, None, str(root / path)) for path in found.paths}
     here = import_module("rscd_nb.data.archives")  # by a name that another process finds
     looks = for_all_files(here._look, root, list(files.values()), "looking into archives", few=2000)
-    return manifest_table(found, looks), files, [note for _, note in packed if note]
+    table = manifest_table(found, looks, lambda path: io.BytesIO(content_of(files[path])))
+    return rows_listed(table, NOW), files, [note for _, note in packed if note]

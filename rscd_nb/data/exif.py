@@ -16,7 +16,9 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
-from PIL import Image
+from PIL import Image, UnidentifiedImageError
+
+from .pictures import is_raw, raw_preview, register_heic
 
 # %% ../../nbs/data/exif.ipynb #38cbcbad
 _IN_NAME = re.compile(
@@ -75,17 +77,25 @@ class Taken:
     longitude: float | None = None  # degrees east
 
 
+def _with_notes(path: str | Path) -> Image.Image:  # raises whatever a decoder meets
+    "A file's picture; of a RAW file that Pillow does not know, the preview."
+    try:
+        return Image.open(path)
+    except UnidentifiedImageError:
+        with open(path, "rb") as file:
+            if not is_raw(head := file.read(1 << 16), str(path)):
+                raise
+            return raw_preview(head + file.read())
+
+
 def read_taken(
     path: str | Path,  # of a file, which may be damaged, or no image
 ) -> Taken:
     "What a file says of where and when it was taken."
-    with suppress(ImportError):
-        from pillow_heif import register_heif_opener
-
-        register_heif_opener()
+    register_heic()
     by_name = time_in_name(Path(path).name)
     try:
-        with warnings.catch_warnings(), Image.open(path) as image:
+        with warnings.catch_warnings(), _with_notes(path) as image:
             warnings.simplefilter("ignore")  # Pillow's, of damaged EXIF data
             exif = image.getexif()
             times, gps = exif.get_ifd(0x8769), exif.get_ifd(0x8825)

@@ -47,6 +47,7 @@ class Look:
     aside: bool = False  # no image by its name, nor by what is in it: it lies there for another program
     new: bool = False  # can be used, but versions before 0.3 left it out: a run that began with one of them goes on without it
     orientation: int = 1  # as the camera noted it (EXIF), 1 to 8; 1 is upright
+    was_aside: bool = False  # an image in another format that earlier versions took for a file of another program
 
 # %% ../../nbs/data/11_images.ipynb #aef24558
 @dataclass(frozen=True)
@@ -179,7 +180,11 @@ def _orientation_of_webp(read: Callable[[int, int], bytes], size: int) -> int:  
 # %% ../../nbs/data/11_images.ipynb #b1c83802
 READERS = {"JPEG": _jpeg, "PNG": _png, "WebP": _webp}
 _MAGIC = {b"\xff\xd8\xff": "JPEG", b"\x89PNG\r\n\x1a\n": "PNG", b"GIF8": "GIF", b"BM": "BMP", b"II*\0": "TIFF", b"MM\0*": "TIFF"}
-_BY_NAME = {b"\0\0\0\x0cjP  ": "JPEG 2000", b"\xff\x4f\xff\x51": "JPEG 2000", b"\0\0\0\x0cJXL ": "JPEG XL", b"\xff\x0a": "JPEG XL", b"\0\0\0\x18ftypcrx ": "CR3", **{b"P%d\n" % k: "PNM" for k in range(1, 7)}}  # where the name says image, too: some of these beginnings are short
+_RARE = {
+    b"\0\0\0\x0cjP  ": "JPEG 2000", b"\xff\x4f\xff\x51": "JPEG 2000", b"\0\0\0\x0cJXL ": "JPEG XL", b"\0\0\0\x18ftypcrx ": "CR3",
+    **dict.fromkeys((b"FUJIFILMCCD-RAW", b"IIRO\x08\0", b"IIRS\x08\0", b"MMOR\0\0", b"IIU\0\x08\0", b"IIU\0\x18\0"), "RAW"),  # RAF, ORF, RW2
+}  # fmt: skip
+_BY_NAME = {b"\xff\x0a": "JPEG XL", **{b"P%d\n" % k: "PNM" for k in range(1, 7)}}  # where the name says image, too: these beginnings are short
 _HEIF = {b"heic", b"heix", b"hevc", b"mif1", b"msf1", b"avif", b"avis"}  # kinds of it, from telephones
 
 
@@ -189,7 +194,7 @@ def kind_of(head: bytes, name: str = "") -> str | None:
         return "WebP"
     if head[4:8] == b"ftyp" and head[8:12] in _HEIF:
         return "HEIF"
-    known = _MAGIC | _BY_NAME if is_named_image(name) else _MAGIC
+    known = _MAGIC | _RARE | _BY_NAME if is_named_image(name) else _MAGIC | _RARE
     return next((kind for magic, kind in known.items() if head.startswith(magic)), None)
 
 # %% ../../nbs/data/11_images.ipynb #65c99a57
@@ -217,7 +222,7 @@ def look_into(
         return Look(problem="is empty (0 bytes)", aside=aside)
     ending = os.path.splitext(name)[1]
     if problem := _mismatch(head, kind, ending):
-        return Look(size, print=mark, problem=problem, aside=aside)
+        return Look(size, print=mark, problem=problem, aside=aside, was_aside=kind in _RARE.values() and not is_named_image(name))
     found = READERS[kind](head)
     for more in (1 << 20, 1 << 26):  # what a camera noted may come first: a small picture, a map of depths
         found = found or (READERS[kind](read(more, 0)) if size > HEAD else None)

@@ -15,8 +15,7 @@ from pathlib import Path
 from tqdm import tqdm
 
 from ..core import UserError, cores, replacing, writing
-from .dataset import walk_files
-from .found import camera_twins
+from .dataset import opener_in, photographs_among, walk_files
 from .images import CONVERTIBLE, inspect
 from .pictures import open_picture, register_heic
 
@@ -42,7 +41,7 @@ class Written:
     written: int  # JPEGs
     there: int  # that an earlier call wrote
     bad: dict[str, str] = field(default_factory=dict)  # path in the folder -> why there is none
-    twins: tuple[str, ...] = ()  # that the camera saved as JPEG, too
+    twins: tuple[str, ...] = ()  # that the camera saved in another format, too, which is read
 
 
 def write_jpegs(
@@ -54,10 +53,12 @@ def write_jpegs(
         raise UserError(f"there is no folder {folder}; name the one that holds the photographs.")
     try:
         names = walk_files(folder, frozenset())[0]
-        looks = {str(folder / name): inspect(str(folder / name)) for name in names}
-        found = [name for name in names if looks[str(folder / name)].problem.endswith(CONVERTIBLE)]
+        looks = [inspect(str(folder / name)) for name in names]
     except OSError as e:
         raise UserError(f"cannot read {e.filename}: {e.strerror}; check its permissions and links.") from None
+    others = [name for name, look in zip(names, looks) if look.problem.endswith(CONVERTIBLE)]
+    read = {names[k] for k in photographs_among(names, looks, opener_in(folder))[0]}
+    found = [name for name in others if name in read or f"{name}.jpg" in read]
     todo = [name for name in found if not os.path.lexists(folder / f"{name}.jpg")]
     if find_spec("pillow_heif"):
         register_heic()  # not by several threads at a time
@@ -70,9 +71,7 @@ def write_jpegs(
     finally:
         pool.shutdown(cancel_futures=True)  # after Ctrl-C
     bad = {name: why for name, why in zip(todo, said, strict=True) if why}
-    twins = camera_twins(looks)
-    twice = tuple(name for name in sorted(found) if str(folder / name) in twins and name not in bad)
-    return Written(len(todo) - len(bad), len(found) - len(todo), bad, twice)
+    return Written(len(todo) - len(bad), len(found) - len(todo), bad, tuple(sorted({*others} - {*found})))
 
 
 def written_text(
@@ -80,14 +79,11 @@ def written_text(
     folder: str | Path,  # that it was given
 ) -> str:
     "What came of it, for a terminal."
-    if not (done.written or done.there or done.bad):
+    if not (done.written or done.there or done.bad or done.twins):
         return f"all images in {folder} are in formats that are read: there is nothing to convert"
     lines = [f"JPEGs written beside their originals in {folder}: {done.written}; there already: {done.there}"]
     if done.twins:
-        lines.append(
-            f"the camera saved {len(done.twins)} as JPEG, too, such as {done.twins[0]}: training would see each twice, "
-            "so move the camera's JPEGs away"
-        )
+        lines.append(f"{len(done.twins)} need none, as another file holds the photograph, such as {done.twins[0]}")
     lines += [f"{len(done.bad)} without one:"] * bool(done.bad)
     return "\n".join([*lines, *(f"    {name} {why}" for name, why in list(done.bad.items())[:20])])
 

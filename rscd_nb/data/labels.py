@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from ..core import UserError
+from .twins import stem_of
 
 # %% ../../nbs/data/labels.ipynb #9665ecac
 def _decoded(data: bytes) -> str:
@@ -55,7 +56,7 @@ class _Files:
         self._named: dict[str, list[str]] = {}
         for path in paths:
             name = os.path.basename(path)
-            for key in {name, os.path.splitext(name)[0]}:
+            for key in {name, os.path.splitext(name)[0], stem_of(name)}:
                 self._named.setdefault(key, []).append(path)
 
     def names(self, text: str) -> bool:

@@ -17,11 +17,12 @@ from importlib import import_module
 from pathlib import Path
 from shlex import quote
 
+import pyarrow.compute as pc
 from loguru import logger
 
 from ..core import Lock, UserError, own_folder, patiently, read_json, stop_if_asked
 from .archives import Item, archives_in, items_in, opened_archive
-from .dataset import SPLITS, check_bad, data_set_of, facts_of, for_all_files, manifest, no_such_split, splits_among, user_number
+from .dataset import FORMERLY, NOW, SPLITS, check_bad, data_set_of, facts_of, for_all_files, manifest, no_such_split, splits_among, user_number
 
 # %% ../../nbs/data/15_preload.ipynb #56375488
 def _source(root: Path, skip: bool) -> tuple[str, list[Item], list[str]]:  # digest, files, and what is left behind, in words; raises UserError
@@ -40,10 +41,14 @@ def _source(root: Path, skip: bool) -> tuple[str, list[Item], list[str]]:  # dig
             check_bad(root, table)
         if not archives:
             data_set_of(root, table)  # whatever keeps it from being trained on is said before the copy is made
+        table = manifest(root, when=NOW + FORMERLY)  # a run of an earlier version finds its images in the copy, too
+        if not skip:  # no such run has begun with an image in train/ or val/ that cannot be used
+            table = table.filter((pc.field("problem") == "") | (pc.field("split") == SPLITS.index("test")))
         lost = {p for p, problem in zip(table["path"].to_pylist(), table["problem"].to_pylist()) if problem and not _is_readable(root / p)}
         notes += [f"{len(lost)} of {root} cannot be copied, and stay{'s' * (len(lost) == 1)} behind: {', '.join(sorted(lost)[:3])}{', ...' * (len(lost) > 3)}"] if lost else []
         items += [Item(p, b, None, str(root / p)) for p, b in zip(table["path"].to_pylist(), table["bytes"].to_pylist()) if p not in lost]
-        digest.update(facts_of(table)["digest"].encode())
+        now, former = (facts_of(table)[key] for key in ("digest", "former"))
+        digest.update((now if former == now else f"{now} {former} {len(table)}").encode())
     there = splits_among({i.path.partition("/")[0] for i in items}, root)
     for wanted in (SPLITS[:1], SPLITS[1:]):
         if not there.keys() & set(wanted):
@@ -122,6 +127,7 @@ def _complete(folder: Path, items: list[Item]) -> str:  # the copy's digest; rai
         path.unlink()  # left by an earlier attempt
     table = manifest(folder, fresh=True)
     have = dict(zip(table["path"].to_pylist(), table["bytes"].to_pylist()))
+    have |= {path: (folder / path).stat().st_size for path in wanted.keys() - have.keys() if (folder / path).is_file()}  # such as a HEIC beside its JPEG
     if wrong := [path for path in {**wanted, **have} if have.get(path) != wanted.get(path)]:
         shutil.rmtree(folder)
         raise UserError(f"the copy of {wrong[0]} in {folder.parent} differs from its source; it was removed, start again.")

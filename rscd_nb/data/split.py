@@ -13,7 +13,7 @@ import shutil
 import tempfile
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime
 from importlib import import_module
 from pathlib import Path
@@ -23,10 +23,20 @@ import numpy as np
 from tqdm import tqdm
 
 from ..core import UserError, check_folder, writing
-from .dataset import NAMES, for_all_files, once_per_node, splits_among, visible_entries, walk_files
+from rscd_nb.data.dataset import (
+    NAMES,
+    for_all_files,
+    once_per_node,
+    opener_in,
+    photographs_among,
+    splits_among,
+    visible_entries,
+    walk_files,
+)
 from .exif import read_taken
-from .images import UNREAD, Look, inspect, is_named_image
+from .images import CONVERTIBLE, Look, inspect, is_named_image
 from .labels import read_labels
+from .twins import stem_of
 
 # %% ../../nbs/data/split.ipynb #0b832e16
 def _place_in_series(
@@ -148,6 +158,7 @@ class Plan:
     train: dict[str, Path]  # what a photograph is to be called in its split -> the photograph
     val: dict[str, Path]  # the same
     notes: list[str]  # what is to be said of it
+    beside: dict[str, Path] = field(default_factory=dict)  # as `val`: its photographs' files in other formats
 
 
 def _files_in(home: Path) -> list[str]:  # paths in it; raises UserError
@@ -168,7 +179,7 @@ def _classified(home: Path, table: Path | None) -> tuple[dict[str, str], list[st
     if table is None:
         return {path: path.partition("/")[0] for path in paths if "/" in path}, []
     labels = read_labels(table, paths)
-    others = sum(is_named_image(path) and path not in labels.classes for path in paths)
+    others = len({stem_of(path) for path in paths if is_named_image(path)} - set(map(stem_of, labels.classes)))
     note = f"{others:,} photographs have no class in {table.name}, and are left out"
     return labels.classes, labels.notes + [note] * bool(others)
 
@@ -192,10 +203,9 @@ def _must_be_classes(home: Path, table: Path | None, classes: Sequence[str]) -> 
     )
 
 
-def _must_be_read(home: Path, paths: Sequence[str], looks: Sequence[Look]) -> None:  # raises UserError
-    "Refuse photographs in formats that are not read, unless their JPEGs are there."
-    there = set(paths)
-    found = [p for p, look in zip(paths, looks) if look.problem.endswith(UNREAD) and f"{p}.jpg" not in there]
+def _must_be_read(home: Path, looks: dict[str, Look]) -> None:  # raises UserError
+    "Refuse photographs in formats that are not read."
+    found = [path for path, look in looks.items() if look.problem.endswith(CONVERTIBLE)]
     if found:
         more = f" and {len(found) - 1:,} others are" if len(found) > 1 else " is"
         raise UserError(
@@ -215,8 +225,10 @@ def plan_split(
     class_of, notes = _classified(home, table)
     paths = list(class_of)
     facts = for_all_files(import_module("rscd_nb.data.split")._facts, home, paths, "reading times")
-    _must_be_read(home, paths, [look for look, _ in facts])
-    good = [(path, look, place) for path, (look, place) in zip(paths, facts) if not look.problem]
+    kept = photographs_among(paths, [look for look, _ in facts], opener_in(home))[0]
+    looks = {paths[k]: facts[k][0] for k in kept}
+    _must_be_read(home, looks)
+    good = [(paths[k], *facts[k]) for k in kept if not facts[k][0].problem]
     classes = sorted({class_of[path] for path, _, _ in good})
     _must_be_classes(home, table, classes)
     first: dict[tuple[int, int], tuple[int, tuple[str, float]]] = {}  # of each content: its number and place
@@ -235,12 +247,12 @@ def plan_split(
         sides[side][f"{class_of[path]}/{path}" if table else path] = home / path
     counts, most = np.bincount(photographs.label, is_val), np.zeros(len(classes), dtype=int)
     np.maximum.at(most, photographs.label, divided)
-    damaged = [
-        p for p, (look, _) in zip(paths, facts) if look.problem and not (look.aside or look.problem.endswith(UNREAD))
-    ]
-    if damaged:
+    if damaged := [path for path, look in looks.items() if look.problem]:
         notes.append(f"{len(damaged):,} photographs are damaged and left out, such as {damaged[0]}")
-    return Plan(*sides, notes + _notes(classes, most, counts, "" in series))
+    stems = {stem_of(path) for (path, _, _), side in zip(good, is_val) if side}
+    others = [path for path, (look, _) in zip(paths, facts) if not (look.aside or path in looks)]
+    beside = {path: home / path for path in others if {stem_of(path), path} & stems}
+    return Plan(*sides, notes + _notes(classes, most, counts, "" in series), beside)
 
 # %% ../../nbs/data/split.ipynb #4da8ab2d
 def _some(names: Sequence[str], most: int = 5) -> str:
@@ -351,7 +363,8 @@ def split_photographs(
     if dry_run:
         tell("nothing is written yet; without --dry-run it is")
         return
-    linked = _write({"val": plan.val} | ({} if in_train else {"train": plan.train}), check_folder(out))
+    files = {"val": plan.val | plan.beside} if in_train else {"val": plan.val, "train": plan.train}
+    linked = _write(files, check_folder(out))
     if move:
         _remove_originals(home, [out / "val"] if in_train else [out / "val", out / "train"], table is not None)
     how = "the photographs" if move else "links, which take no room," if linked else "copies"
