@@ -18,7 +18,7 @@ from .images import LARGEST, READERS, kind_of, tiff_numbers
 
 # %% ../../nbs/data/pictures.ipynb #6da5e175
 THUMBNAIL = 320  # pixels of the longer side: what is no larger stands for a picture, and is none
-_REDUCED, _ORIENTATION, _DNG = 254, 274, 50706  # tags of TIFF
+_REDUCED, _WIDTH, _HEIGHT, _ORIENTATION, _DNG = 254, 256, 257, 274, 50706  # tags of TIFF
 _TIME_AND_PLACE = {0x8769: (0x9003, 0x9004), 0x8825: (1, 2, 3, 4)}  # directories of EXIF, and tags in them
 _TIFF_INSIDE = (".3fr", ".arw", ".cr2", ".dng", ".erf", ".iiq", ".nef", ".nrw", ".pef", ".sr2", ".srw")
 RAW = (*_TIFF_INSIDE, ".cr3", ".orf", ".raf", ".rw2")  # endings
@@ -44,6 +44,15 @@ def _embedded(data: bytes) -> Image.Image | None:
             found.append((header.width * header.height, at))
         at = data.find(b"\xff\xd8\xff", at + 3)
     return Image.open(io.BytesIO(data[max(found)[1] :])) if found else None
+
+
+def _hides_preview(data: bytes) -> bool:
+    "Tell a RAW file that has lost its name, as in an upload: a TIFF with a thumbnail, and a large JPEG behind it."
+    numbers = tiff_numbers(data[: 1 << 16])
+    if not 0 < max(numbers.get(_WIDTH, 0), numbers.get(_HEIGHT, 0)) <= THUMBNAIL:
+        return False
+    preview = _embedded(data)
+    return preview is not None and max(preview.size) > THUMBNAIL
 
 
 def _largest_page(data: bytes) -> Image.Image | None:
@@ -106,7 +115,7 @@ def _opened(file: str | PathLike | BinaryIO, name: str) -> Image.Image:  # raise
         with open(file, "rb") as opened:
             return _opened(io.BytesIO(opened.read()), str(fspath(file)))
     data = file.read()
-    if is_raw(data, name):
+    if is_raw(data, name) or _hides_preview(data):
         return raw_preview(data)
     register_heic()
     image = Image.open(io.BytesIO(data))

@@ -21,6 +21,7 @@ from PIL import Image, ImageOps
 
 from ..core import cores, write_atomic, writing
 from ..data.exif import Taken, read_taken
+from ..data.pictures import open_picture
 from ..files import project_folder
 from .classifier import Answer
 
@@ -41,6 +42,16 @@ _LARGE, _SMALL = 320, 128  # pixels of a picture's longer side
 _FEW, _MOST = 1000, 20_000  # photographs with a large picture, and with any
 
 
+def _reduced(path: str, side: int) -> Image.Image:  # raises whatever a decoder meets
+    "A picture as people see it; a JPEG need not be decoded in more than `side` pixels."
+    with open(path, "rb") as file:
+        if file.read(2) != b"\xff\xd8":
+            return open_picture(path)
+    with Image.open(path) as image:
+        image.draft("RGB", (side, side))
+        return ImageOps.exif_transpose(image)
+
+
 def thumbnail(
     path: str,  # of an image, perhaps
     side: int,  # most pixels of its longer side
@@ -49,11 +60,9 @@ def thumbnail(
     if not side:
         return ""
     try:
-        with Image.open(path) as image:
-            image.draft("RGB", (2 * side, 2 * side))  # a JPEG need not be decoded whole
-            image = ImageOps.exif_transpose(image)
-            image.thumbnail((side, side))
-            image.convert("RGB").save(jpeg := io.BytesIO(), "JPEG", quality=75)
+        image = _reduced(path, 2 * side)
+        image.thumbnail((side, side))
+        image.convert("RGB").save(jpeg := io.BytesIO(), "JPEG", quality=75)
     except Exception:  # a decoder meets anything in files
         return ""
     return f"data:image/jpeg;base64,{base64.b64encode(jpeg.getvalue()).decode()}"
