@@ -6,6 +6,7 @@
 __all__ = ['KEPT', 'traits_of', 'fit_outliers', 'is_outlier', 'gather_outliers']
 
 # %% ../../nbs/training/outliers.ipynb #5ad79253
+import math
 from collections.abc import Generator
 from contextlib import contextmanager
 from threading import get_ident
@@ -70,6 +71,8 @@ def traits_of(
 KEPT = 0.98  # of validation's photographs, within the threshold
 _LEAST = 8  # photographs, for a threshold
 _SHRINK = {"light": 0.05, "content": 0.2}  # share of a round distribution in the covariance
+_CONTRAST = 3  # its place among the traits of light
+_EMPTY = math.log(2 / 255)  # contrast of a picture that varies by one level of grey
 
 
 def _fit(traits: Tensor, classes: Tensor, shrink: float) -> dict[str, Tensor]:
@@ -104,6 +107,7 @@ def fit_outliers(
             distances[part == k] = _distance(others, traits[part == k])
         limit = distances.quantile(KEPT).item() * (1 + 2 / count**0.5)
         learnt[name] = _fit(traits, classes, shrink) | {"limit": limit}
+    learnt["light"]["empty"] = min(_EMPTY, found["light"][:, _CONTRAST].quantile(1 - KEPT).item() - 0.2)
     return learnt
 
 
@@ -112,7 +116,9 @@ def is_outlier(
     traits: dict[str, Tensor],  # of a batch
 ) -> Tensor:  # (B,) bool
     "Tell which photographs are farther from all classes than validation's."
-    return torch.stack([_distance(learnt[name], traits[name]) > learnt[name]["limit"] for name in _SHRINK]).any(0)
+    far = [_distance(learnt[name], traits[name]) > learnt[name]["limit"] for name in _SHRINK]
+    is_empty = traits["light"][:, _CONTRAST] < learnt["light"].get("empty", -math.inf)  # older models do not say
+    return torch.stack([*far, is_empty]).any(0)
 
 
 def gather_outliers(
