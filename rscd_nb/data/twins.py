@@ -80,7 +80,7 @@ def _repeated(open_file: Opener, group: list[tuple[int, bool, str]]) -> list[str
 def camera_twins(
     paths: Sequence[str],  # of images, without those that `rscd data convert` gave a JPEG
     looks: Sequence[Look],  # at them
-    open_file: Opener,
+    open_file: Opener,  # by its path
 ) -> set[str]:  # paths
     "Files to leave out, as another holds their photograph: the camera's JPEG, else a converted one, else its HEIC."
     ranks = [
