@@ -24,7 +24,9 @@ from ..methods import look_of
 from ..jobs.netlab import Network, measure_latency, measure_speed, network
 
 # %% ../../nbs/benchmarks/63_netbench.ipynb #549aae3a
-def _block(net: Network, mbit: float | None, method: dict, base: dict, seconds: float, delays: np.ndarray, world) -> dict:
+def _block(
+    net: Network, mbit: float | None, method: dict, base: dict, seconds: float, delays: np.ndarray, world, sleep: float
+) -> dict:
     "Time one method for about `seconds`; seconds per step (the slowest worker's) and this worker's bytes per step."
     import torch.distributed as dist
 
@@ -32,7 +34,7 @@ def _block(net: Network, mbit: float | None, method: dict, base: dict, seconds: 
 
     if world.rank == 0:
         net.limit(None)
-    parallel, images, labels = set_up(method, base, world)
+    parallel, images, labels = set_up(method, base, world, sleep=sleep)
     dist.barrier()
     if world.rank == 0:
         net.limit(mbit)
@@ -61,7 +63,8 @@ def _first_left(turns: list[tuple[float | None, int, str]], done: list[dict], al
 
 
 def _worker(
-    net: Network, rates: list[float | None], methods: dict, base: dict, blocks: int, seconds: float, delays: np.ndarray, journal: Journal, title: str
+    net: Network, rates: list[float | None], methods: dict, base: dict, blocks: int, seconds: float, delays: np.ndarray, journal: Journal, title: str,
+    sleep: float,
 ) -> list[dict]:
     "All rates, all methods, in turns."
     import signal
@@ -79,7 +82,7 @@ def _worker(
     logger.remove()
     turns, speeds = _turns(rates, methods, blocks), {}
     with process_group(World.from_env("cpu"), 600) as world:
-        measure = lambda mbit, block, name: _block(net, mbit, methods[name], base, seconds, np.roll(delays, -100 * block, axis=0), world)
+        measure = lambda mbit, block, name: _block(net, mbit, methods[name], base, seconds, np.roll(delays, -100 * block, axis=0), world, sleep)
         if 0 < (done := len(journal.turns)) < len(turns):
             journal.keep(_first_left(turns, journal.turns, measure(*turns[done][:2], "compute only")["seconds"]), writes=world.rank == 0)
             if len(journal.turns) < done and world.rank == 0:
@@ -143,6 +146,7 @@ def bench_network(
     title: str = "bench network",  # of the progress bar
     machines: int | None = None,  # that the workers are divided among, one cable each; None: each worker has its own
     width: int = 32,  # of narrow_resnet, as in a configuration
+    sleep: float = 0.0,  # seconds that the model sleeps in a step, in place of computing; 0: it computes
 ) -> dict:  # the record; raises UserError
     "Time every method at every speed, in turns."
     from rscd_nb.benchmarks.steps import check_methods  # and torch, which reports on a bench do without
@@ -158,9 +162,10 @@ def bench_network(
         late = np.concatenate([rng.permutation(workers) for _ in range(1000)])[:1000]  # each as often as the others, in any few steps
         delays[np.arange(1000), late] = straggle
     with network(workers, latency=latency, per_machine=per_machine) as net, circumstances(journal=(journal := Journal(kept))) as facts:
-        turns = net.run_workers(_worker, net, speeds, methods, base, blocks, seconds, delays, journal, title)[0]
+        turns = net.run_workers(_worker, net, speeds, methods, base, blocks, seconds, delays, journal, title, sleep)[0]
     setting = {"workers": workers, "model": model, "crop": crop, "batch": batch, "threads": 1, "straggle": straggle, "latency": latency}
     setting |= ({"machines": machines} if machines else {}) | ({"width": width} if width != 32 else {})
+    setting |= {"sleep": sleep} if sleep else {}
     return {"kind": "bench-network", **setting, **facts, "methods": methods, "rows": [row for turn in turns for row in turn["rows"]]}
 
 
@@ -177,6 +182,7 @@ def expected_seconds(
     done: int = 0,  # turns that have been measured before
     machines: int | None = None,  # that the workers are divided among
     width: int = 32,  # of narrow_resnet
+    sleep: float = 0.0,  # seconds of a step, in place of computing
 ) -> float:  # seconds; raises UserError, as `bench_network`
     "About how long `bench_network` takes: computing, timed here, and the bytes on the cable."
     from rscd_nb.benchmarks.steps import check_methods, seconds_alone
@@ -187,7 +193,7 @@ def expected_seconds(
     check_methods(methods, base, workers)
     (alone, size), total = seconds_alone(base, workers), 0.0
     for mbit, _, name in turns[done:]:
-        step, every = likely_step(methods[name], alone, size, workers, mbit, latency), methods[name].get("sync_every", 1)
+        step, every = likely_step(methods[name], sleep or alone, size, workers, mbit, latency), methods[name].get("sync_every", 1)
         total += 0.3 + step * (max(2, every) + every + max(4, every, min(32, seconds / step)))  # as `time_steps` has it, and setting up
     return total
 
@@ -371,6 +377,9 @@ def command(
     out: Out = Path("runs/bench"),
     machines: Annotated[int | None, typer.Option(help="Machines that the workers are divided among; those of one share its cable. By default each worker has its own.", min=1)] = None,
     width: Annotated[int, typer.Option(help="Of narrow_resnet: channels of the first stage.", min=8)] = 32,
+    sleep: Annotated[
+        str, typer.Option(metavar="TIME", help="The model sleeps so long in a step and does not compute, such as 30ms.")
+    ] = "0",
 ):
     """Seconds per step of every method on an emulated slow network (needs iproute2, and root or user namespaces).
 
@@ -382,11 +391,13 @@ def command(
     check_folder(out)
     setting = {"rates": rates.split(","), "workers": workers, "methods": {m: (METHODS | MORE_METHODS)[m] for m in names}, "latency": parse_seconds(latency)}
     setting |= {"model": model, "crop": crop, "batch": batch, "blocks": blocks} | ({"machines": machines} if machines else {}) | ({"width": width} if width != 32 else {})
+    setting |= {"sleep": asleep} if (asleep := parse_seconds(sleep)) else {}
+    name = f"network{'-stragglers' * (straggle > 0)}{'-sleep' * (asleep > 0)}.json"
     with going_on(out, "network", setting, straggle) as folder:
         kept = folder / "turns.jsonl"
         announce(expected_seconds(**setting, done=len(read_jsonl(kept))))
         record = bench_network(**setting, straggle=straggle, kept=kept)
         table = network_markdown(record)
-        saved = save_bench(record, draw_network(record)[0].figure, out / f"network{'-stragglers' * (straggle > 0)}.json", table)
+        saved = save_bench(record, draw_network(record)[0].figure, out / name, table)
     print(table)
     print(saved)
