@@ -6,10 +6,21 @@
 __all__ = []
 
 # %% ../nbs/07_torch_patches.ipynb #deef5f3d
-from collections.abc import Callable
-from functools import wraps
+import os
+import sys
+import threading
+from collections.abc import Callable, Generator
+from contextlib import contextmanager, suppress
+from datetime import timedelta
+from functools import partial, wraps
+from importlib import import_module
 from inspect import unwrap
-from typing import Any
+from multiprocessing import current_process, forkserver, util
+from types import FunctionType, ModuleType, SimpleNamespace
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 # %% ../nbs/07_torch_patches.ipynb #7fbe9ec7
 def _wrap(owner: Any, name: str, around: Callable) -> None:
@@ -21,6 +32,17 @@ def _wrap(owner: Any, name: str, around: Callable) -> None:
         return around(original, *args, **kwargs)
 
     setattr(owner, name, replaced)
+
+
+@contextmanager
+def _replaced(owner: Any, name: str, value: Any) -> Generator[None]:
+    "Give an attribute another value for a while."
+    original = getattr(owner, name)
+    setattr(owner, name, value)
+    try:
+        yield
+    finally:
+        setattr(owner, name, original)
 
 # %% ../nbs/07_torch_patches.ipynb #bfcd7494
 def wrap_scaler_step(around: Callable) -> None:
@@ -42,3 +64,163 @@ def hooked_steps(kind: type) -> list[Callable]:  # the class's own first, then t
     "The `step` functions of an optimizer's class around which torch runs hooks."
     steps = (vars(base).get("step") for base in kind.__mro__)
     return list(dict.fromkeys(unwrap(step) for step in steps if step and getattr(step, "hooked", False)))
+
+# %% ../nbs/07_torch_patches.ipynb #c8885461
+def backward_pass_number() -> int:  # -1: none is running
+    "torch's number of the backward pass that is running."
+    import torch
+
+    return torch._C._current_graph_task_id()
+
+
+def after_backward(callback: Callable[[], None]) -> None:
+    "Have a function called when the running backward pass ends, after those that were given before."
+    from torch.autograd import Variable
+
+    Variable._execution_engine.queue_callback(callback)
+
+
+def storage_uses(tensor: "Tensor") -> int:
+    "Holders of a tensor's memory. Versions of torch count differently: compare it with a new tensor's."
+    import torch
+
+    return torch._C._storage_Use_Count(tensor.untyped_storage()._cdata)
+
+# %% ../nbs/07_torch_patches.ipynb #4905676b
+def replace_ddp_members(members: dict[str, Any]) -> None:
+    "Give DistributedDataParallel other methods and attributes."
+    from torch.nn.parallel import DistributedDataParallel
+
+    for name, value in members.items():
+        setattr(DistributedDataParallel, name, value)
+
+
+def wrap_ddp_init(kind: type, around: Callable) -> None:
+    "Have DistributedDataParallel, or a subclass, call `around(init, model, ...)` for each new model."
+    _wrap(kind, "__init__", around)
+
+
+def wrap_start_processes(around: Callable) -> None:
+    "Have `torch.multiprocessing.spawn` and `start_processes` call `around(start_processes, ...)`."
+    for module in ("torch.multiprocessing.spawn", "torch.multiprocessing"):
+        _wrap(import_module(module), "start_processes", around)
+
+
+def wrap_destroy_process_group(around: Callable) -> None:
+    "Have `destroy_process_group` call `around(destroy, group)`, also where it has been imported already."
+    import torch.distributed as dist
+
+    function: Any = dist.destroy_process_group
+    original = FunctionType(function.__code__, function.__globals__, argdefs=function.__defaults__)
+
+    def instead(group: Any = None, *, call: Any = None) -> None:  # it runs in torch's module, and knows no name of ours
+        call(group)
+
+    function.__code__, function.__kwdefaults__ = instead.__code__, {"call": partial(around, original)}
+
+
+def inherited_settings() -> dict[str, Any]:
+    "What multiprocessing pickles for each process that this one starts."
+    return vars(current_process())["_config"]
+
+
+def wrap_losses(around_backward: Callable, around_scale: Callable) -> None:
+    "Have losses pass through `around_backward(backward, loss, ...)` and `around_scale(scale, scaler, outputs)`."
+    import torch
+
+    _wrap(torch.Tensor, "backward", around_backward)
+    _wrap(torch.amp.GradScaler, "scale", around_scale)
+
+
+def wrap_save(around: Callable) -> None:
+    "Have `torch.save` call `around(save, obj, f, ...)`."
+    import torch
+
+    _wrap(torch, "save", around)
+
+# %% ../nbs/07_torch_patches.ipynb #fc0ca89a
+@contextmanager
+def new_groups_wait(limit: timedelta) -> Generator[None]:
+    "Meanwhile, give new process groups a time limit."
+    import torch.distributed as dist
+
+    with _replaced(dist, "new_group", partial(dist.new_group, timeout=limit)):
+        yield
+
+
+def skip_graph_check(*kinds: Any) -> None:
+    "Have these classes of optimizers step without asking whether a CUDA graph is recorded."
+    for kind in kinds:
+        kind._cuda_graph_capture_health_check = lambda self: None
+
+
+def without_gpu(function: FunctionType) -> FunctionType:
+    "A copy of a function of torch's, for which there is no GPU."
+    import torch
+
+    view = ModuleType("torch")
+    vars(view).update(vars(torch), cuda=SimpleNamespace(is_available=lambda: False))
+    return FunctionType(function.__code__, function.__globals__ | {"torch": view}, function.__name__)
+
+
+def wrap_trainer_init(around: Callable) -> None:
+    "Have transformers' Trainer, if there is one, call `around(init, trainer, model, ...)`."
+    with suppress(ImportError):
+        from transformers import Trainer
+
+        _wrap(Trainer, "__init__", around)
+
+
+def accelerator_state() -> Any:  # None: there is no Accelerator
+    "accelerate's state, without importing accelerate."
+    module: Any = sys.modules.get("accelerate.state")
+    return module.AcceleratorState() if module and module.AcceleratorState._shared_state else None
+
+# %% ../nbs/07_torch_patches.ipynb #bda74a75
+def can_fork_forkserver() -> bool:
+    "Tell whether there is no forkserver yet, and `fork_forkserver` knows this Python."
+    return sys.version_info < (3, 14) and vars(forkserver)["_forkserver"]._forkserver_pid is None
+
+
+def fork_forkserver(
+    prepare: Callable[[], None],  # called in the forkserver; it must have that end with this process
+) -> None:
+    "Start multiprocessing's forkserver as a fork of this process."
+
+    def fork(program: bytes, words: list[str], fds: list[int]) -> int:
+        sys.stdout.flush()
+        sys.stderr.flush()
+        if pid := os.fork():
+            return pid
+        try:
+            prepare()
+            vars(forkserver)["_forkserver"]._lock = threading.Lock()  # the one that this thread holds stays held
+            listener, alive = fds
+            forkserver.main(listener, alive, [])
+        finally:
+            os._exit(0)
+
+    with _replaced(util, "spawnv_passfds", fork):
+        forkserver.ensure_running()
+
+
+@contextmanager
+def module_replaced(
+    name: str,  # of a module
+    module: ModuleType | None,  # None: it is as if it were not installed
+) -> Generator[None]:
+    "Meanwhile, have Python find another module by this name."
+    modules: dict[str, Any] = sys.modules
+    before = {name: modules[name]} if name in modules else {}
+    modules[name] = module
+    try:
+        yield
+    finally:
+        modules.update(before) if before else modules.pop(name)
+
+
+def shorten_rendezvous_log() -> None:
+    "Have torchrun's rendezvous log no names of methods."
+    from torch.distributed.elastic.rendezvous import dynamic_rendezvous
+
+    _wrap(dynamic_rendezvous, "get_method_name", lambda *_, **__: "")

@@ -6,9 +6,6 @@
 __all__ = ['messages_a_step', 'DecentDP']
 
 # %% ../../nbs/algorithms/decentdp.ipynb #17f43051
-from collections.abc import Generator
-from contextlib import contextmanager
-from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
@@ -24,6 +21,7 @@ from ..config import TrainConfig
 from ..core import UserError
 from ..distributed.process_group import World, message_timeout
 from ..distributed.topology import Topology, make_topology
+from ..torch_patches import new_groups_wait
 
 if TYPE_CHECKING:
     from decent_dp.ddp import DecentralizedDataParallel
@@ -40,17 +38,6 @@ class _Handle:
         if work:
             with record_function("step/waiting"):
                 work.wait()
-
-
-@contextmanager
-def _groups_wait(limit: timedelta) -> Generator[None]:
-    "Meanwhile, give new process groups a time limit."
-    plain = dist.new_group
-    dist.new_group = partial(plain, timeout=limit)  # ty: ignore[invalid-assignment]
-    try:
-        yield
-    finally:
-        dist.new_group = plain
 
 
 class _Handles(list):
@@ -138,7 +125,7 @@ class DecentDP(Parallel):
         for p in self.parameters:  # the library takes no transposed weights
             if not (p.is_contiguous() or p.ndim == 4 and p.is_contiguous(memory_format=torch.channels_last)):
                 p.data = p.data.contiguous()
-        with _groups_wait(message_timeout(cfg.timeout, dist.get_backend())):
+        with new_groups_wait(message_timeout(cfg.timeout, dist.get_backend())):
             self._ddp = DecentralizedDataParallel(
                 self.model,
                 self.new_optimizer,

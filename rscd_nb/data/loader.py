@@ -10,11 +10,10 @@ __all__ = ['MEAN', 'STD', 'centre_window', 'random_window', 'steps_per_epoch', '
 import importlib.util
 import os
 import re
-import sys
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import contextmanager, nullcontext
+from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from importlib import import_module
 from multiprocessing import set_forkserver_preload
@@ -30,6 +29,7 @@ from ..config import Config
 from ..core import UserError, obey_parent, patiently
 from .dataset import Paths, Split
 from .images import DAMAGED, look_into
+from ..torch_patches import module_replaced
 
 MEAN, STD = (0.485, 0.456, 0.406), (0.229, 0.224, 0.225)  # ImageNet's, of RGB in [0, 1]
 
@@ -322,16 +322,6 @@ class _SharedPaths(Sequence):
         a, b = (self.ends[i : i + 2] - self.start).tolist()
         return os.path.join(self.root, self.text[a:b].numpy().tobytes().decode())
 
-
-@contextmanager
-def _without_main():
-    "A started process executes the program's main file, which would train again there if nothing guards it; decoding needs nothing of it."
-    main, sys.modules["__main__"] = sys.modules["__main__"], ModuleType("__main__")
-    try:
-        yield
-    finally:
-        sys.modules["__main__"] = main
-
 # %% ../../nbs/data/14_loader.ipynb #96d29530
 def collate(items: list):  # images (B, 3, size, size) uint8, labels (B,) or None, bad positions; or a UserError
     "A batch from what `RoadImages` gives."
@@ -371,7 +361,7 @@ class TorchvisionLoader(Loader):
             worker_init_fn=_obey, generator=torch.Generator(),  # from the global one it would draw a number, and an epoch begun twice would draw two
             multiprocessing_context=self.start if self.threads else None,
         )  # fmt: skip
-        with _without_main() if self.start else nullcontext():
+        with module_replaced("__main__", ModuleType("__main__")) if self.start else nullcontext():  # a started process would execute the main file, and train again there if nothing guards it
             return iter(loader)
 
     def epoch(self, epoch: int = 0, first: int = 0):

@@ -20,11 +20,11 @@ from torch.utils._pytree import tree_leaves
 
 from ..config import TrainConfig
 from ..core import UserError
-from .collectives import storage_uses
 from .compression import Bf16, Piece, Wire, group_seed, lay_out
 from .topology import Topology
 from .transport import Exchange, MemoryExchange, Pending
 from ..released import Renamed
+from ..torch_patches import storage_uses
 
 # %% ../../nbs/distributed/bucket.ipynb #d3089ea7
 def _dense_stride(p: Tensor) -> tuple[int, ...]:

@@ -15,12 +15,12 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
-from torch.autograd import Variable
 from torch.profiler import record_function
 
 from ..core import UserError
 from .compression import in_memory_order
 from .process_group import note_progress
+from ..torch_patches import after_backward, backward_pass_number, storage_uses
 
 # %% ../../nbs/distributed/collectives.ipynb #5c7154f9
 def gather(
@@ -111,11 +111,6 @@ class ConsensusSample:
         *mean, square = (sums / dist.get_world_size()).split([len(sums) - 1, 1])
         return ((square - mean[0].square().sum()).clamp(min=0).sqrt() / mean[0].norm()).item()
 
-# %% ../../nbs/distributed/collectives.ipynb #40ac900c
-def storage_uses(tensor: Tensor) -> int:
-    "Holders of a tensor's memory. Versions of torch count differently: compare it with a new tensor's."
-    return torch._C._storage_Use_Count(tensor.untyped_storage()._cdata)
-
 # %% ../../nbs/distributed/collectives.ipynb #0a7df7b6
 _BUCKET_MB = 25  # as in DDP
 
@@ -165,7 +160,10 @@ class _GradientBucket:
                 mean.copy_(p.grad.to_dense() / workers)
             else:
                 torch.div(p.grad, workers, out=mean)
-        there.copy_(torch.tensor([p.grad is not None for p in self.params]))
+        there.fill_(1)  # a copy from main memory would wait for the GPU
+        for place, p in enumerate(self.params):
+            if p.grad is None:
+                there[place].zero_()
         self.work = dist.all_reduce(flat, group=group, async_op=True)
 
     def receive(self) -> None:
@@ -223,7 +221,7 @@ class GradientMean:
     ) -> None:
         "Forget a backward pass that an error has ended."
         self.is_on = is_on
-        if torch._C._current_graph_task_id() == -1:  # no recomputation in the middle of a backward pass
+        if backward_pass_number() == -1:  # no recomputation in the middle of a backward pass
             self._next = None
 
     @torch.no_grad()
@@ -235,7 +233,7 @@ class GradientMean:
             self._next = 0
             for bucket in self.buckets:
                 bucket.begin()
-            Variable._execution_engine.queue_callback(self._finish)
+            after_backward(self._finish)
         if place not in self.buckets[k].missing:
             raise UserError(
                 "a weight got its gradient twice in one backward pass, and workers of a machine average it once; "
@@ -293,14 +291,14 @@ class BackwardPasses:
         ]
 
     def _begin(self) -> None:
-        if (number := torch._C._current_graph_task_id()) != self._pass:
+        if (number := backward_pass_number()) != self._pass:
             self._pass = number
-            Variable._execution_engine.queue_callback(self._end)
+            after_backward(self._end)
 
     def _end(self) -> None:
         "Wait for what else happens when a backward pass ends, such as an average."
         self.missing = [k for k, p in enumerate(self.params) if p.grad is None]
-        Variable._execution_engine.queue_callback(self._tell)
+        after_backward(self._tell)
 
     def _tell(self) -> None:
         if ended := self._ended():

@@ -10,7 +10,6 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from dataclasses import dataclass, field
-from types import FunctionType, ModuleType, SimpleNamespace
 from typing import Any
 
 import torch
@@ -27,6 +26,7 @@ from .compression import find_wire
 from .data_parallel import GossipDataParallel
 from .ddp_interface import TorchDDP
 from .transport import Machine, count_workers, swap, whereabouts
+from ..torch_patches import without_gpu
 
 # %% ../../nbs/distributed/methods.ipynb #0a092824
 class DiLoCoDataParallel(GossipDataParallel):
@@ -110,14 +110,7 @@ class DiLoCoDataParallel(GossipDataParallel):
         self._bytes_sent += bucket.pending.bytes
 
 # %% ../../nbs/distributed/methods.ipynb #3daa3078
-def _without_gpu(hook: FunctionType) -> FunctionType:
-    "The same function, for which there is no GPU."
-    view = ModuleType("torch")
-    vars(view).update(vars(torch), cuda=SimpleNamespace(is_available=lambda: False))
-    return FunctionType(hook.__code__, hook.__globals__ | {"torch": view}, hook.__name__)
-
-
-_on_cpu = _without_gpu(powerSGD_hook)
+_on_cpu = without_gpu(powerSGD_hook)
 
 
 def powersgd_hook(

@@ -91,8 +91,7 @@ class Workers:
     @property
     def _store(self) -> dist.Store:
         "The store of the process group's members."
-        everyone = dist.distributed_c10d._get_default_store()
-        return dist.PrefixStore(f"gossip/{self.process_group.group_name}", everyone)
+        return dist.PrefixStore("gossip", self.process_group.get_group_store())
 
     @property
     def store(self) -> dist.Store:

@@ -12,7 +12,6 @@ import sys
 from collections.abc import Callable, Generator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from copy import deepcopy
-from functools import wraps
 from typing import Any
 
 from torch import nn
@@ -23,6 +22,7 @@ from torch.nn.parallel import DistributedDataParallel
 import rscd_nb
 from ..distributed.ddp_interface import picklable, take_attributes, torchs_own
 from ..distributed.methods import ddp_arguments, parallelize, use_method
+from ..torch_patches import replace_ddp_members, wrap_ddp_init
 
 # %% ../../nbs/jobs/56_in_place.ipynb #45da8a2f
 def say(
@@ -138,12 +138,9 @@ def gossip_in_place(
     **options: Any,  # of `GossipDataParallel`; `method`, as for `parallelize`
 ) -> None:
     "Have every DistributedDataParallel of this process gossip, from now on."
-    methods = {name: value for name, value in vars(_Methods).items() if name not in ("__dict__", "__weakref__")}
-    methods |= {name: _Shared(name) for name in _SHARED}
-    methods |= {"_gossip_options": options}
-    for name, value in methods.items():
-        if name not in ("__module__", "__doc__", "__annotations__"):
-            setattr(DistributedDataParallel, name, value)
+    of_class = ("__dict__", "__weakref__", "__module__", "__doc__", "__annotations__")
+    methods = {name: value for name, value in vars(_Methods).items() if name not in of_class}
+    replace_ddp_members(methods | {name: _Shared(name) for name in _SHARED} | {"_gossip_options": options})
 
 # %% ../../nbs/jobs/56_in_place.ipynb #79df345c
 def average_in_place(
@@ -151,10 +148,8 @@ def average_in_place(
     **options: Any,  # see `use_method`
 ) -> None:
     "Have every DistributedDataParallel of this process average gradients by a method, from now on."
-    make = DistributedDataParallel.__init__
 
-    @wraps(make)
-    def make_and_use(self: DistributedDataParallel, *args: Any, **kwargs: Any) -> None:
+    def make_and_use(make: Callable, self: DistributedDataParallel, *args: Any, **kwargs: Any) -> None:
         make(self, *args, **kwargs | ddp_arguments(method))
         use_method(self, method, **options)
         if method == "none":
@@ -162,7 +157,7 @@ def average_in_place(
             vars(self)["will_sync_module_buffers"] = lambda: False
         vars(self)["register_comm_hook"] = _ignore_hook
 
-    DistributedDataParallel.__init__ = make_and_use  # ty: ignore[invalid-assignment]
+    wrap_ddp_init(DistributedDataParallel, make_and_use)
 
 
 def _ignore_hook(state: object, hook: Callable) -> None:

@@ -32,6 +32,7 @@ from ..files import project_folder
 from .stopped import mention_stopped
 from .processes import Kernel, adopt, call, execute_notebook, set_title, start_forkserver, threads_each
 from ..signals import StopAsked, stop_signals
+from ..torch_patches import shorten_rendezvous_log
 
 # %% ../../nbs/jobs/52_launch.ipynb #2285180a
 @contextmanager
@@ -71,18 +72,15 @@ def run_agent(
 
     from torch.distributed import DistError
     from torch.distributed.elastic.multiprocessing import DefaultLogsSpecs
-    from torch.distributed.elastic.rendezvous import dynamic_rendezvous
     from torch.distributed.launcher.api import LaunchConfig, elastic_launch
 
-    dynamic_rendezvous.get_method_name = lambda depth=2: ""  # for its log; it reads the source of every function on the stack, which takes seconds in a notebook
+    shorten_rendezvous_log()
     for name in ("torch.distributed.elastic", "torch.distributed.elastic.agent.server.api"):
         logging.getLogger(name).setLevel(logging.CRITICAL)  # its tables repeat what the worker has said
     meet = cluster.rendezvous(120 if cluster.ready else 3600) if cluster else {"min_nodes": 1, "max_nodes": 1, "rdzv_backend": "c10d", "local_addr": "localhost", "run_id": f"rscd-{os.getpid()}"}
-    newer = {
-        "signals_to_handle": signals,  # torch 2.9; before, SIGTERM and SIGHUP ended the workers at once
-        "shutdown_timeout": patience,  # after torch 2.11; before always 30
-    }
-    meet |= {name: value for name, value in newer.items() if name in LaunchConfig.__dataclass_fields__}
+    meet |= {"signals_to_handle": signals}
+    if "shutdown_timeout" in LaunchConfig.__dataclass_fields__:  # after torch 2.11; before always 30
+        meet |= {"shutdown_timeout": patience}
     if cluster:
         if cluster.ready:
             cluster.ready()

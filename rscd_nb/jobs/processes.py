@@ -24,6 +24,7 @@ import cloudpickle
 
 from ..core import UserError, cores, die_with_parent, prctl
 from ..signals import end_if_asked
+from ..torch_patches import can_fork_forkserver, fork_forkserver, module_replaced
 
 # %% ../../nbs/jobs/51_processes.ipynb #3640fa8c
 def set_title(
@@ -38,13 +39,8 @@ _HEAVY = ("torch", "torchvision", "papermill", "ipykernel.kernelapp", "matplotli
 
 def _papermill():
     "Import papermill, in a quarter of the time."
-    absent = "rfc3987_syntax"  # jsonschema compiles its grammar at import, for international addresses; that costs three seconds of a slow core
-    sys.modules.setdefault(absent, None)
-    try:
+    with module_replaced("rfc3987_syntax", None):  # jsonschema compiles its grammar at import, for international addresses; that costs three seconds of a slow core
         import papermill
-    finally:
-        if sys.modules[absent] is None:
-            del sys.modules[absent]
     return papermill
 
 # %% ../../nbs/jobs/51_processes.ipynb #3a4c2712
@@ -107,19 +103,6 @@ def _temporary_files_in(folder: str):
     finally:
         tempfile.tempdir = before
 
-# %% ../../nbs/jobs/51_processes.ipynb #3cb8532d
-def _fork_server(program: bytes, words: list[str], fds: list[int]) -> int:  # its process id
-    "Fork the forkserver from this process, where multiprocessing would start an interpreter."
-    sys.stdout.flush(), sys.stderr.flush()
-    if pid := os.fork():
-        return pid
-    try:
-        _be_forkserver()
-        forkserver._forkserver._lock = threading.Lock()  # the one that this thread holds stays held in a fork
-        forkserver.main(*fds, [])
-    finally:
-        os._exit(0)
-
 # %% ../../nbs/jobs/51_processes.ipynb #df61c910
 def _start_tracker() -> None:
     "Start Python's resource tracker deaf to what a cluster sends to all processes of a job: it would die, and its successor complain of each semaphore."
@@ -139,14 +122,10 @@ def start_forkserver(
         util.get_temp_dir()  # chooses, once, where the forkserver's socket is
     multiprocessing.get_context("forkserver").set_forkserver_preload(["rscd_nb.jobs.processes"])
     _start_tracker()
-    if clean and forkserver._forkserver._forkserver_pid is None and sys.version_info < (3, 14):  # later ones hand over a key as well
+    if clean and can_fork_forkserver():
         _import_all(modules)
         end_if_asked()
-        real, util.spawnv_passfds = util.spawnv_passfds, _fork_server
-        try:
-            return forkserver.ensure_running()
-        finally:
-            util.spawnv_passfds = real
+        return fork_forkserver(_be_forkserver)
     forkserver.ensure_running()
 
 # %% ../../nbs/jobs/51_processes.ipynb #3b7e493a

@@ -14,11 +14,10 @@ import sys
 import time
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
-from functools import wraps
 from pathlib import Path
 from typing import Any
 
-import torch
+from ..torch_patches import wrap_save
 
 # %% ../../nbs/jobs/saved_files.ipynb #58a2048f
 _SUFFIXES = (".pt", ".pth", ".pth.tar", ".ckpt")
@@ -79,15 +78,14 @@ class _Journal:
 
 def note_checkpoints(folder: Path, is_training: Callable[[], bool]) -> None:
     "Write down the checkpoints that this process changes, from now on."
-    journal, save = _Journal(folder, is_training), torch.save
+    journal = _Journal(folder, is_training)
 
-    @wraps(save)
-    def note_and_save(obj: Any, f: Any, *args: Any, **kwargs: Any) -> None:  # which opens its file in C++
-        journal.note(f, is_checkpoint=True)
+    def note_and_save(save: Callable, obj: Any, f: Any, *args: Any, **kwargs: Any) -> None:
+        journal.note(f, is_checkpoint=True)  # torch opens it in C++
         save(obj, f, *args, **kwargs)
 
     sys.addaudithook(journal.audit)
-    torch.save = note_and_save  # ty: ignore[invalid-assignment]
+    wrap_save(note_and_save)
 
 
 def restore_checkpoints(

@@ -17,17 +17,15 @@ from array import array
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import asdict, dataclass, field
-from functools import wraps
-from multiprocessing.process import current_process
+from functools import partial
 from multiprocessing.util import Finalize
 from pathlib import Path
 from statistics import fmean, median
-from types import FunctionType, TracebackType
+from types import TracebackType
 from typing import Any, NoReturn
 
 import torch
 import torch.distributed as dist
-import torch.multiprocessing
 from loguru import logger
 from torch.distributed.elastic.multiprocessing.errors import get_error_handler
 from torch.nn.parallel import DistributedDataParallel
@@ -41,6 +39,7 @@ from ..distributed.ddp_interface import TorchDDP
 from ..distributed.process_group import PeerLost
 from .in_place import average_in_place, gossip_in_place, overrule_script
 from .trial_recorder import TrialRecorder, measure_line
+from ..torch_patches import inherited_settings, wrap_ddp_init, wrap_destroy_process_group, wrap_start_processes
 from ..training.pace import Pace
 
 # %% ../../nbs/jobs/57_script.ipynb #e47614b7
@@ -209,63 +208,35 @@ def _save_mean(models: list[Any], path: str) -> None:
             torch.save(states[0] if len(states) == 1 else states, file)
 
 # %% ../../nbs/jobs/57_script.ipynb #efc12688
-_destroy = FunctionType(  # a copy
-    dist.destroy_process_group.__code__, dist.destroy_process_group.__globals__, argdefs=(None,)
-)
-
-
-def _finish_and_destroy(group: Any = None) -> None:
+def _finish_and_destroy(watch: _Watch, destroy: Callable, group: Any) -> None:
     "Finish before a script leaves the process group."
-    watch: _Watch = current_process()._config["rscd"]  # ty: ignore[missing-attribute]
     if group in (None, dist.group.WORLD):
         watch.finish_process()
-    _destroy(group)
+    destroy(group)
 
 
-def _tell_at_the_end() -> None:
-    "Have `destroy_process_group` finish first, by whatever name a script has imported it."
-
-    def instead(group: Any = None) -> None:
-        import rscd_nb.jobs.script
-
-        rscd_nb.jobs.script._finish_and_destroy(group)
-
-    dist.destroy_process_group.__code__ = instead.__code__
-
-
-def _refuse_more_workers() -> None:
+def _refuse_more_workers(*args: Any, **kwargs: Any) -> NoReturn:
     "Have a script that starts workers itself say so, before there are n times n."
-
-    def refuse(*args: Any, **kwargs: Any) -> NoReturn:
-        raise UserError(
-            "the script starts its workers itself (torch.multiprocessing.spawn); "
-            "add --starts-workers to rscd run, and leave out --nproc."
-        )
-
-    sys.modules["torch.multiprocessing.spawn"].start_processes = refuse  # ty: ignore[missing-attribute]
-    torch.multiprocessing.start_processes = refuse  # ty: ignore[invalid-assignment]
+    raise UserError(
+        "the script starts its workers itself (torch.multiprocessing.spawn); "
+        "add --starts-workers to rscd run, and leave out --nproc."
+    )
 
 
-def _tell_of(kind: type, watch: _Watch) -> None:
-    "Have each new object of a class be watched, but for one that another makes inside."
-    make = kind.__init__
-
-    @wraps(make)
-    def make_and_tell(self: Any, *args: Any, **kwargs: Any) -> None:
-        is_outer, watch.is_making = not watch.is_making, True
-        try:
-            make(self, *args, **kwargs)
-        finally:
-            watch.is_making = not is_outer
-        if is_outer:
-            watch.wrapped(self)
-
-    kind.__init__ = make_and_tell  # ty: ignore[invalid-assignment]
+def _make_and_tell(watch: _Watch, make: Callable, model: Any, /, *args: Any, **kwargs: Any) -> None:
+    "Have a new model be watched, but for one that another makes inside."
+    is_outer, watch.is_making = not watch.is_making, True
+    try:
+        make(model, *args, **kwargs)
+    finally:
+        watch.is_making = not is_outer
+    if is_outer:
+        watch.wrapped(model)
 
 
 def _watch_models(plan: Plan) -> _Watch:
     "Set up this process and those that it will start."
-    settings: dict[str, Any] = current_process()._config  # ty: ignore[missing-attribute]
+    settings = inherited_settings()
     if "rscd" in settings:
         return settings["rscd"]
     watch = settings["rscd"] = _Watch(plan)
@@ -276,13 +247,13 @@ def _watch_models(plan: Plan) -> _Watch:
     if plan.method:
         overrule_script(plan.method)
     for kind in (DistributedDataParallel, GossipDataParallel, TorchDDP):
-        _tell_of(kind, watch)
+        wrap_ddp_init(kind, partial(_make_and_tell, watch))
     register_optimizer_step_post_hook(watch.stepped)
     if plan.trial:
         watch.recorder = TrialRecorder(plan.seconds, Path(plan.trial), watch.steps, watch.finish)
-    _tell_at_the_end()
+    wrap_destroy_process_group(partial(_finish_and_destroy, watch))
     if not plan.starts_workers:
-        _refuse_more_workers()
+        wrap_start_processes(_refuse_more_workers)
     return watch
 
 # %% ../../nbs/jobs/57_script.ipynb #24817d01

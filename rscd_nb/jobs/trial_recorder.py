@@ -11,7 +11,6 @@ import random
 import sys
 import time
 from collections.abc import Callable
-from functools import wraps
 from pathlib import Path
 from statistics import median
 from typing import Any
@@ -25,6 +24,7 @@ from tqdm import tqdm
 from ..distributed.transport import backend_for, swap
 from ..distributed.workers import Workers
 from .saved_files import note_checkpoints
+from ..torch_patches import wrap_losses
 
 # %% ../../nbs/jobs/trial_recorder.ipynb #cc140cde
 WARM_UP = 3  # steps that connect, allocate and compile
@@ -51,7 +51,7 @@ class TrialRecorder:
         for seed in (random.seed, np.random.seed, torch.manual_seed):  # the same start for all methods
             seed(rank)
         self._bar = self._redirect_output()
-        self._watch_backward()
+        wrap_losses(self._record_and_backward, self._remember_and_scale)
         note_checkpoints(folder / "journal", is_training=lambda: bool(self._passes))
 
     def _redirect_output(self) -> tqdm:
@@ -64,23 +64,15 @@ class TrialRecorder:
         layout = "{bar} {n:.0f} of {total:.0f} s"
         return tqdm(total=self.seconds, file=terminal, disable=not is_shown, leave=False, bar_format=layout)
 
-    def _watch_backward(self) -> None:
-        backward, scale = Tensor.backward, torch.amp.GradScaler.scale
+    def _record_and_backward(self, backward: Callable, loss: Tensor, *args: Any, **kwargs: Any) -> None:
+        if self.device is not None:
+            self._record(loss)
+        backward(loss, *args, **kwargs)
 
-        @wraps(backward)
-        def record_and_backward(loss: Tensor, *args: Any, **kwargs: Any) -> None:
-            if self.device is not None:
-                self._record(loss)
-            backward(loss, *args, **kwargs)
-
-        @wraps(scale)
-        def remember_and_scale(scaler: Any, outputs: Any) -> Any:
-            scaled = scale(scaler, outputs)
-            self._scaled = id(scaled), outputs
-            return scaled
-
-        Tensor.backward = record_and_backward  # ty: ignore[invalid-assignment]
-        torch.amp.GradScaler.scale = remember_and_scale  # ty: ignore[invalid-assignment]
+    def _remember_and_scale(self, scale: Callable, scaler: Any, outputs: Any) -> Any:
+        scaled = scale(scaler, outputs)
+        self._scaled = id(scaled), outputs
+        return scaled
 
     def _record(self, loss: Tensor) -> None:
         if self._scaled and self._scaled[0] == id(loss):

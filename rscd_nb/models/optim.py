@@ -18,9 +18,9 @@ from torch.optim import SGD, Adam, AdamW, Optimizer
 from torch.optim.lr_scheduler import LambdaLR
 
 from ..config import SHARED, TrainConfig
+from ..torch_patches import skip_graph_check
 
-for _rule in (AccumAdam, AccumAdamW):
-    _rule._cuda_graph_capture_health_check = lambda self: None  # it guards CUDA graphs, which nothing here records; torch 2.11 has no method of this name
+skip_graph_check(AccumAdam, AccumAdamW)
 
 # %% ../../nbs/models/21_optim.ipynb #b7fee9c7
 NORMS = (nn.modules.batchnorm._NormBase, nn.LayerNorm, nn.GroupNorm, nn.RMSNorm)
