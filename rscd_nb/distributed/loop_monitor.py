@@ -11,12 +11,14 @@ import weakref
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cache, partial
+from multiprocessing.util import Finalize
 from typing import Any
 from weakref import WeakMethod
 
 import torch
 from loguru import logger
 from torch import Tensor, nn
+from torch.distributed import PrefixStore
 from torch.distributed.algorithms.join import Join, JoinHook
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
@@ -25,6 +27,8 @@ from ..core import UserError
 from .bucket import GossipBucket, SharedMoment
 from .buffers import Buffers, LatestInputs
 from .loop_check import GradientSharing, optimizers_of, shares_moment
+from .process_group import Lookout
+from .transport import backend_for
 from .workers import Workers
 from ..models.noise import remembers_squares
 from ..torch_patches import hooked_steps, wrap_clipping, wrap_scaler_step
@@ -183,6 +187,17 @@ class LoopMonitor:
         number = next(_numbers)
         _monitors[number] = self
         weakref.finalize(model, _monitors.pop, number, None)
+        self._idle_steps = 0  # of the others, while this worker has no batch
+        self._lookout: Lookout | None = None  # until it is started
+        workers = self._workers
+        if workers.size > 1 and backend_for(workers.device, workers.process_group) == "nccl":  # which raises nothing
+            store = PrefixStore("lookout", workers.store)
+            self._lookout = Lookout(workers.world, store, workers.timeout, self._progress)
+            Finalize(model, self._lookout.stop, exitpriority=-1)  # after the last messages
+
+    def _progress(self) -> int:
+        "A number that is smaller on a worker for whose message another waits."
+        return self.gradients.passes + self._idle_steps + sum(bucket.steps for bucket in self._buckets)
 
     # steps
 
@@ -274,6 +289,9 @@ class LoopMonitor:
 
     def before_forward(self) -> None:
         "Catch up with the peers, and prepare for a backward pass or an evaluation."
+        if self._lookout and self.gradients.passes:  # a copy of the model that is not trained needs none
+            self._lookout.start()
+            self._lookout = None
         self.buffers.exchange(self.gradients.passes)
         if not torch.is_grad_enabled():
             if not self._workers.machine:
@@ -519,6 +537,7 @@ class WithoutBatches(JoinHook):
         "What a step of the other workers asks for."
         monitor, model = self.monitor, self.monitor.model
         monitor.gradients.end_early()
+        monitor._idle_steps += 1
         if monitor.gradients.with_all:
             return monitor.gradients.average_zeros()
         with model._workers.communication():
@@ -535,7 +554,7 @@ class WithoutBatches(JoinHook):
         model, gradients = self.monitor.model, self.monitor.gradients
         with model._workers.communication():
             are_last, passes = zip(*model._workers.meet("join()", [is_last_joiner, gradients.passes]))
-            gradients.passes = max(passes)
+            gradients.passes, self.monitor._idle_steps = max(passes), 0
             if gradients.with_all:
                 for p in model.module.parameters():
                     model._workers.broadcast(p, are_last.index(True))

@@ -15,7 +15,7 @@ import platform
 import re
 import threading
 import time
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
@@ -152,6 +152,9 @@ def _backend(store: dist.Store, world: World) -> str:  # the same on all workers
     return "nccl" if set(on) == {"cuda"} else "gloo"
 
 # %% ../../nbs/distributed/process_group.ipynb #e63d14cc
+_heartbeats: set[threading.Thread] = set()  # that would end this process
+
+
 def split_timeout(
     timeout: float,  # seconds in which a silent worker is to have ended the run
 ) -> tuple[timedelta, float]:  # how long to wait for a message; seconds to find out then who is silent
@@ -164,8 +167,10 @@ def message_timeout(
     timeout: float,  # as for `split_timeout`
     backend: str | None,  # gloo, nccl
 ) -> timedelta:
-    "The time that a message may take: with gloo a share of the whole, with NCCL all of it."
-    return split_timeout(timeout)[0] if backend == "gloo" else timedelta(seconds=timeout)
+    "The time that a message may take: with gloo a share of the whole, with NCCL all of it, or days beside a heartbeat."
+    if backend == "gloo":
+        return split_timeout(timeout)[0]
+    return timedelta(days=7 if _heartbeats else 0, seconds=timeout)
 
 # %% ../../nbs/distributed/process_group.ipynb #90836862
 class PeerLost(UserError):
@@ -271,6 +276,7 @@ class Heartbeat(threading.Thread):
         self.wait, self.naming = split_timeout(timeout)
         self.interval = min(5.0, timeout / 20)
         self.met = False  # True once there is a process group
+        self.is_only_limit = False  # True if messages may take days
         self.clock = 0.0  # seconds that this process ran; none pass while it is stopped
         self._stopped = (0.0, 0.0)  # when it was stopped last, and for how long
         self._first = _points
@@ -279,21 +285,32 @@ class Heartbeat(threading.Thread):
         self._over = threading.Event()
 
     def __enter__(self) -> "Heartbeat":
+        _heartbeats.add(self)
         self.start()
         return self
 
     def __exit__(self, kind: type | None, *_: object) -> None:
-        self._over.set()
-        self.join(2 * self.interval)  # a thread that Python finds at its end may bring it down
+        _heartbeats.discard(self)
+        self.stop()
         if kind is None:
             with suppress(RuntimeError):  # the store may have ended with another worker
                 self._tell(2**62)  # nobody waits for who has finished
+
+    def stop(self) -> None:
+        "End the thread: one that Python finds at its end may bring it down."
+        self._over.set()
+        if self.is_alive() and self is not threading.current_thread():
+            self.join(2 * self.interval)
+
+    def progress(self) -> int:
+        "Points that this worker has passed."
+        return _points - self._first
 
     def run(self) -> None:
         "Beat until the process group is left."
         try:
             while not self._over.is_set():
-                self._tell(_points - self._first)
+                self._tell(self.progress())
                 self._listen()
                 if said := self._verdict():
                     return self._end(said)
@@ -303,8 +320,9 @@ class Heartbeat(threading.Thread):
                 self.clock += min(passed, 2 * self.interval)
                 if passed > 2 * self.interval:
                     self._stopped = self.clock, passed
-        except RuntimeError:  # the store ends with its launcher, and so do the workers
-            return
+        except RuntimeError:  # the store ends with its launcher, and so do the workers, unless that is on another node
+            if self.is_only_limit and not self._over.wait(self.wait.total_seconds()):
+                self._end(self._sentence([]))
 
     @property
     def pause(self) -> float:  # seconds
@@ -340,9 +358,14 @@ class Heartbeat(threading.Thread):
             elif not self.met and self.clock > limit:  # all are at the same point, where they connect
                 silent = [rank for rank, peer in enumerate(self._peers) if self.clock - peer.heard > self.naming]
             else:
-                return ""
-            self.store.compare_set("verdict", "", str(_why_silent(silent, self.wait)))
+                silent = [rank for rank, peer in enumerate(self._peers) if self.clock - peer.heard > limit]
+                if not (silent and self.is_only_limit):
+                    return ""
+            self.store.compare_set("verdict", "", self._sentence(silent))
         return self.store.get("verdict").decode()
+
+    def _sentence(self, silent: list[int]) -> str:
+        return str(_why_silent(silent, self.wait))
 
     def _end(self, said: str) -> None:
         "Say what ends the run, and end this process unless it does so by itself."
@@ -354,6 +377,33 @@ class Heartbeat(threading.Thread):
             Path(stop).with_name(f"failure-rank{rank}.json").write_text(json.dumps(note))
         if not self._over.wait(self.naming + 2 * self.interval):
             os._exit(1)
+
+# %% ../../nbs/distributed/process_group.ipynb #c8a3a231
+class Lookout(Heartbeat):
+    "Names a worker that has been behind for too long, and leaves the process alone."
+
+    def __init__(
+        self,
+        world: World,  # this process among the workers
+        store: dist.Store,  # of all workers
+        timeout: float,  # seconds after which NCCL gives up a message
+        progress: Callable[[], int],  # a number that grows alike on all workers
+    ):
+        super().__init__(world, store, timeout)
+        self.met, self._progress = True, progress
+
+    def progress(self) -> int:
+        return self._progress()
+
+    def _sentence(self, silent: list[int]) -> str:
+        return (
+            f"no answer from worker{'s' * (len(silent) > 1)} {', '.join(map(str, silent))} for "
+            f"{self.wait.total_seconds():.0f} s, and NCCL will soon end those that wait; "
+            "look at the end of that worker's log, or raise timeout if it was only slow."
+        )
+
+    def _end(self, said: str) -> None:
+        logger.error(said)
 
 # %% ../../nbs/distributed/process_group.ipynb #e1f46f55
 _groups = itertools.count()
@@ -390,7 +440,7 @@ def process_group(
             )
             note_progress()
             if heartbeat:
-                heartbeat.met = True
+                heartbeat.met, heartbeat.is_only_limit = True, limit.total_seconds() > timeout
             yield world
         except RuntimeError as e:  # leaving in good order would wait for peers that wait for us; our end will end them
             if heartbeat and (why := why_no_message(e, store, world, wait, naming, heartbeat)):

@@ -74,12 +74,14 @@ def swap(
     tag: int = 0,  # tells the exchanges of a process group apart; not with NCCL, which keeps them in order
 ) -> list:  # handles, to be waited for once each
     "Start to exchange tensors with a peer."
-    staged = mine.is_cuda and backend_for(mine.device, group) == "gloo"
+    backend = backend_for(mine.device, group)
+    staged = mine.is_cuda and backend == "gloo"
     out, arrived = (torch.empty_like(t, device="cpu", pin_memory=True) if staged else t for t in (mine, theirs))
     if staged:
         out.copy_(mine)
     receive, send = dist.P2POp(dist.irecv, arrived, peer, group, tag), dist.P2POp(dist.isend, out, peer, group, tag)
-    works = dist.batch_isend_irecv([receive, send])  # in this order, or the peer's message waits for ours
+    sends_first = backend == "nccl" and dist.get_rank() < peer
+    works = dist.batch_isend_irecv([send, receive] if sends_first else [receive, send])
     return [_Staged(works, arrived, theirs)] if staged else works
 
 # %% ../../nbs/distributed/transport.ipynb #8fa4d86d

@@ -104,7 +104,8 @@ def measure_script(
 ) -> list[dict[str, Any]]:  # what each worker here has noted; raises UserError or RunFailed
     "Run a script made for DistributedDataParallel."
     with tempfile.TemporaryDirectory(prefix="rscd-") as notes:
-        with environment_with(OMP_NUM_THREADS=str(threads_each(nproc))):
+        in_order = os.environ.get("NCCL_LAUNCH_ORDER_IMPLICIT", "1")  # NCCL reads it once, at its first kernel
+        with environment_with(OMP_NUM_THREADS=str(threads_each(nproc)), NCCL_LAUNCH_ORDER_IMPLICIT=in_order):
             _start(replace(plan, notes=notes), script, nproc, cluster)
         return [json.loads(path.read_text()) for path in Path(notes).glob("*.json")]
 
