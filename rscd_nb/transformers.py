@@ -17,6 +17,7 @@ from transformers.trainer_utils import EvalLoopOutput
 
 from .core import UserError
 from .distributed.data_parallel import GossipDataParallel
+from .distributed.ddp_interface import check_transformers
 
 # %% ../nbs/83_transformers.ipynb #bec0f105
 class GossipTrainer(Trainer):
@@ -28,6 +29,7 @@ class GossipTrainer(Trainer):
         gossip_options: dict[str, Any] | None = None,  # GossipDataParallel's, such as {"compression": "int4"}
         **kwargs: Any,  # Trainer's
     ) -> None:  # raises UserError
+        check_transformers()
         super().__init__(*args, **kwargs)
         if self.is_fsdp_enabled or self.is_deepspeed_enabled:
             raise UserError("GossipTrainer needs all weights on each worker; leave out fsdp and deepspeed.")
