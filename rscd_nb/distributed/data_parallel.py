@@ -36,7 +36,7 @@ from .options import default_topology as default_topology
 from .process_group import World, keep_freed_memory
 from .topology import Topology
 from .transport import Exchange, MemoryExchange, Pending, count_workers, equal_machines, whereabouts
-from .workers import Workers, in_arguments
+from .workers import Workers
 from ..models.noise import GradientNoise, remove_noise
 
 # Exchanges have a communicator of their own beside the script's: NCCL may lock up, unless it starts their kernels in
@@ -132,23 +132,26 @@ class GossipDataParallel(DDPInterface):
 
     # A step: mix, update, send. An algorithm of one's own overrides these.
     #
-    # No gradient travels. `optimizer.step()` puts it into this worker's weights, and torch's hook (loop_monitor)
-    # has `LoopMonitor.end_step` call `send`. `GossipBucket.send` rounds the change (`Quantized.encode` in compression)
-    # and starts the message (`Exchange.start` in transport). The peer calls `mix`: before its next forward pass with
-    # order atc (adapt, then combine), before its next update with awc (adapt while communicating).
+    # `optimizer.step()` puts the gradient into this worker's weights, and torch's hook has `LoopMonitor.end_step` call
+    # `send`. `GossipBucket.send` rounds the change of the weights (`Quantized.encode` in compression) and starts the
+    # message (`Exchange.start` in transport). The peer calls `mix`: before its next forward pass with order atc (adapt,
+    # then combine), before its next update with awc (adapt while communicating).
+    #
+    # Gradients travel in two cases only: inside a machine, with between="machines", and in a loop that would learn
+    # otherwise than with DDP (loop_check).
 
     def mix(
         self,
         bucket: GossipBucket,  # whose exchange may be pending
     ) -> None:
-        "Take in the peers' messages: `bucket.flat` moves to the mean of their weights and its own."
+        "Take in the messages. Of a pair, `bucket.flat += (theirs - mine) / 2`, with both weights as they were sent."
         bucket.mix(self._workers.model_rank)
 
     def update(
         self,
         bucket: GossipBucket,  # whose gradients are ready
     ) -> None:
-        "Do nothing, just before the optimizer steps: the place to change gradients."
+        "A hook before the optimizer's step, empty here: the place to change gradients."
 
     def send(
         self,
@@ -367,7 +370,7 @@ class GossipDataParallel(DDPInterface):
             for name, p in module.named_parameters():
                 alike[f"the weight {name}"] = f"{tuple(p.shape)} {p.dtype}{'' if p.requires_grad else ' frozen'}"
         except UserError as e:
-            alike = in_arguments(str(e))
+            alike = str(e)
         with workers.communication():
             workers.check_alike("GossipDataParallel(...)", alike)
             if init_sync:
@@ -387,7 +390,7 @@ class GossipDataParallel(DDPInterface):
         return machines
 
     def _check_compression(self, name: str) -> None:  # raises UserError
-        check_compression(name, find_wire(name), self.topology)
+        check_compression(name, find_wire(name, "compression"), self.topology, "compression")
 
     def _join_machine(self, machines: tuple[int, ...] | None) -> None:
         if machines:
