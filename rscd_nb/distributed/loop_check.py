@@ -368,7 +368,7 @@ class GradientSharing:
         share_weights: Callable[[], None],  # has all workers go on from the same weights
     ) -> None:
         self.workers, self.minds_noise, self.may_take_turns = workers, minds_noise, may_take_turns
-        self.with_all = minds_noise and may_take_turns and workers.size > 1  # whether all average, as with DDP
+        self.are_averaged = minds_noise and may_take_turns and workers.size > 1  # whether all average, as with DDP
         self.passes = 0  # backward passes that all workers have made
         self.cycle = Cycle()
         self.may_end_early = False  # whether some workers may have fewer batches, as inside `join()`
@@ -415,7 +415,7 @@ class GradientSharing:
         if self._mean:
             self._mean.close()
         machine = self.workers.machine
-        group = self.workers.process_group if self.with_all else machine.group if machine else None
+        group = self.workers.process_group if self.are_averaged else machine.group if machine else None
         self._mean = GradientMean(params, group) if isinstance(group, dist.ProcessGroup) else None
 
     def _end_backward(self) -> None:
@@ -430,10 +430,10 @@ class GradientSharing:
             return
         self.passes += 1
         self.cycle.backward()
-        if self.with_all and self._mean:
+        if self.are_averaged and self._mean:
             self.bytes_sent += self._mean.bytes
         if self._check is None:
-            goes_on = self.passes > 1 and not self.with_all  # from a saved state
+            goes_on = self.passes > 1 and not self.are_averaged  # from a saved state
             self._check = LoopCheck(params, self.minds_noise, goes_on, self.against, self.may_take_turns)
         is_watched = self.passes < 4 or self.passes & (self.passes + 1) == 0  # 1, 2, 3, 7, 15, ...
         if is_watched:
@@ -441,7 +441,7 @@ class GradientSharing:
         if self.passes & (self.passes - 1) == 0:  # 1, 2, 4, 8, ...
             self._agree(self._check, params)
             self._buffers.exchange(self.passes, is_due=True)
-        self._buffers.broadcast() if self.with_all else self._buffers.note()
+        self._buffers.broadcast() if self.are_averaged else self._buffers.note()
         self._is_watching |= is_watched
         self.note_gradients()
 
@@ -449,7 +449,7 @@ class GradientSharing:
         "Decide with the others who averages gradients."
         if self._is_settled:
             return
-        asked = self.passes if self.with_all or self.may_end_early or self.passes == 1 else self._reported
+        asked = self.passes if self.are_averaged or self.may_end_early or self.passes == 1 else self._reported
         self._reported = self.passes
         reports = self.workers.compare(self.passes, check.report(self.passes, params), asked)
         self._is_settled = None in reports
@@ -459,8 +459,8 @@ class GradientSharing:
             self._has_told = True
             logger.warning(apart)
         against, is_certain = verdict(reports)
-        if bool(against) != self.with_all:
-            self.with_all = bool(against)
+        if bool(against) != self.are_averaged:
+            self.are_averaged = bool(against)
             with self.workers.communication():
                 if against:
                     self._share_weights()
@@ -513,13 +513,13 @@ class GradientSharing:
 
     def state_dict(self) -> dict[str, Any]:
         "What was decided so far."
-        return {"passes": self.passes, "with_all": self.with_all, "against": self.against}
+        return {"passes": self.passes, "are_averaged": self.are_averaged, "against": self.against}
 
     def load_state_dict(
         self,
         state: dict[str, Any] | None,  # by `state_dict`; None: of a training that gossips
     ) -> None:
         "Go on from a saved state."
-        state = state or {"passes": 1, "with_all": False, "against": ""}
-        self.passes, self.with_all, self.against = state["passes"], state["with_all"], state["against"]
+        state = state or {"passes": 1, "are_averaged": False, "against": ""}
+        self.passes, self.are_averaged, self.against = state["passes"], state["are_averaged"], state["against"]
         self._check = self._hooks = self._reported = None

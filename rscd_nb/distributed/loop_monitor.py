@@ -214,7 +214,7 @@ class LoopMonitor:
             )
         self._is_corrected = False
         self.gradients.begin_step(optimizer)
-        if self.gradients.with_all:
+        if self.gradients.are_averaged:
             return
         with self._workers.communication():
             self._notify_join()
@@ -232,7 +232,7 @@ class LoopMonitor:
         self.gradients.end_step(optimizer)
         self.exchanged_for += 1
         self._is_within_step = False
-        if self.model.require_backward_grad_sync and not self.gradients.with_all:
+        if self.model.require_backward_grad_sync and not self.gradients.are_averaged:
             with self._workers.communication():
                 buckets = self._buckets_of(optimizer)
                 self._stepped = [*(() if self._is_new_turn else self._stepped), buckets]
@@ -300,11 +300,11 @@ class LoopMonitor:
         is_synced, self._is_within_step = self.model.require_backward_grad_sync, True
         if self._workers.size > 1:
             self.gradients.may_end_early = self.model._join_config.enable
-            if self.gradients.with_all and is_synced:
+            if self.gradients.are_averaged and is_synced:
                 Join.notify_join_context(self.model)
             self.model._weights = list(self.model.module.parameters())
             self.gradients.before_forward([p for p in self.model._weights if p.requires_grad], is_synced)
-        if is_synced and not self.gradients.with_all:
+        if is_synced and not self.gradients.are_averaged:
             if self.gradients.cycle.forward():
                 self._exchange_without_update()
             self._is_new_turn = True
@@ -343,7 +343,7 @@ class LoopMonitor:
         self._without_gradients = now
         if is_part_of_training:  # such as a teacher's pass
             return
-        if now - before <= 3 or self.gradients.with_all or self.model._is_averaged or not self._buckets:
+        if now - before <= 3 or self.gradients.are_averaged or self.model._is_averaged or not self._buckets:
             return
         is_cheap = sum(len(bucket.flat) for bucket in self._buckets) < _SMALL or now - before >= _SELDOM
         if not is_cheap:
@@ -473,7 +473,7 @@ class LoopMonitor:
 
     @property
     def _has_noise(self) -> bool:
-        return self.model._corrects_noise and not self.gradients.with_all
+        return self.model._corrects_noise and not self.gradients.are_averaged
 
     def kept_length(self, weights: list[Tensor]) -> Tensor | float:
         "The share of these weights' gradient's length that the workers' mean keeps; 1 if they are of another model."
@@ -538,7 +538,7 @@ class WithoutBatches(JoinHook):
         monitor, model = self.monitor, self.monitor.model
         monitor.gradients.end_early()
         monitor._idle_steps += 1
-        if monitor.gradients.with_all:
+        if monitor.gradients.are_averaged:
             return monitor.gradients.average_zeros()
         with model._workers.communication():
             monitor.send_late()
@@ -555,6 +555,6 @@ class WithoutBatches(JoinHook):
         with model._workers.communication():
             are_last, passes = zip(*model._workers.meet("join()", [is_last_joiner, gradients.passes]))
             gradients.passes, self.monitor._idle_steps = max(passes), 0
-            if gradients.with_all:
+            if gradients.are_averaged:
                 for p in model.module.parameters():
                     model._workers.broadcast(p, are_last.index(True))

@@ -118,7 +118,7 @@ class _Watch:
         for number, reference in enumerate(self.models):
             if (model := reference()) is not None:
                 self.bytes_sent[number] = _bytes_sent(model, self.steps() - 1)
-                self.averaged[number] = not (gossip := _gossip_of(model)) or gossip._monitor.gradients.with_all
+                self.averaged[number] = not (gossip := _gossip_of(model)) or gossip._monitor.gradients.are_averaged
                 self.facts["method"] = vars(gossip or model).get("method", "gossip" if gossip else self.plan.name)
 
     def steps(self) -> int:
@@ -185,7 +185,7 @@ def _bytes_sent(
 ) -> float:
     "Bytes that have left this machine for a model so far; without other machines, this worker."
     if gossip := _gossip_of(model):
-        if gossip.between == "workers" and not gossip._monitor.gradients.with_all and (here := _local_ranks()):
+        if gossip.between == "workers" and not gossip._monitor.gradients.are_averaged and (here := _local_ranks()):
             return gossip.bytes_sent * _senders(gossip.topology.rounds, here)
         return gossip.bytes_sent
     if by_method := getattr(model, "bytes_a_step", 0):
