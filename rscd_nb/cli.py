@@ -607,7 +607,7 @@ def report(
 def advise_command(
     runs: Annotated[Path, typer.Option(parser=expand, help="Folder with finished runs, simulated or real: what a step is worth.")] = Path("runs"),
     cluster: Annotated[Optional[Path], typer.Option(parser=expand, metavar="FILE", help="A record of rscd bench cluster: what a step takes. Or of rscd bench network, with --bandwidth to choose among its speeds.")] = None,
-    target: Annotated[float, typer.Option(help="A share of All-Reduce's final top-1, such as 0.95; or a top-1 in percent, such as 80.")] = 0.95,
+    target: Annotated[float, typer.Option(help="A share of DDP's final top-1, such as 0.95; or a top-1 in percent, such as 80.")] = 0.95,
     compute: Annotated[Optional[float], typer.Option(help="Without a record: seconds a step of computing alone.")] = None,
     bandwidth: Annotated[Optional[str], typer.Option(metavar="SPEED", help="Without a record: of a node's link, such as 10gbit.")] = None,
     latency: Annotated[Optional[str], typer.Option(metavar="TIME", help="Without a record: between nodes, such as 30us, which is the default.")] = None,
@@ -616,7 +616,7 @@ def advise_command(
     startup: Annotated[float, typer.Option(help="Seconds until a run's first step; they matter where runs are short.", min=0)] = 0.0,
     out: Annotated[Optional[Path], typer.Option(parser=expand, help="Folder for answer.md, answer.png and train.toml; the folder advice/ among the runs by default.")] = None,
 ):
-    """Should these runs' workers gossip on that cluster? Joins accuracy a step with time a step, and says which arm to choose.
+    """Predict which method suits these runs on a cluster that is not at hand. With a script and its machines, rscd compare measures it, by the same rule.
 
     Examples:
 

@@ -23,7 +23,7 @@ from .words import speed_in_words
 from ..benchmarks.clusters import read_bench
 from ..config import TrainConfig, sized
 from ..core import UserError, write_atomic
-from ..methods import colours_of, own_name, spread_out
+from ..methods import colours_of, label_of, own_name, spread_out
 
 # %% ../../nbs/analysis/77_advice.ipynb #d58f48c4
 def draw_answer(
@@ -48,7 +48,7 @@ def draw_answer(
     heights = spread_out([*slow_ends], 0.05 * float(np.ptp(np.log(ax.get_ylim()))))
     for name, height in zip(curves, heights, strict=True):
         place, across = (-0.01, np.exp(height)), ("axes fraction", "data")
-        ax.annotate(name, place, xycoords=across, ha="right", va="center", fontsize=8, color=colours[name])
+        ax.annotate(label_of(name), place, xycoords=across, ha="right", va="center", fontsize=8, color=colours[name])
     ax.set_title(f"until a top-1 of {answer.target:.1f} %, {answer.machines.workers} workers", fontsize=10)
     ax.grid(alpha=0.3)
     return fig
@@ -61,12 +61,22 @@ _PASTED = (
 )
 
 
+_BY_MACHINES = (
+    "DDP by machines is for a script: rscd run --method ddp-machines. Of what rscd train has, DDP bf16 is the nearest."
+)
+
+
+def _configured(arm: Arm) -> dict:
+    "Settings in which a training differs from the arm's runs."
+    return {"wire": "bf16"} if arm.rule["strategy"] == "ddp-machines" else {}
+
+
 def _settings_of(arm: Arm) -> list[str]:  # such as 'strategy = "gossip"'
     "Lines for the [train] half of a configuration: what tells the arm from the defaults."
     defaults = TrainConfig(name="x").model_dump(mode="json")
-    always = ("strategy", "lr")
-    told = [key for key in _PASTED.split() if key in always or arm.rule[key] != defaults[key]]
-    return [f"{key} = {json.dumps(arm.rule[key])}" for key in told]
+    always, rule = ("strategy", "lr"), arm.runs[0].rule | _configured(arm)
+    told = [key for key in _PASTED.split() if key in always or rule[key] != defaults[key]]
+    return [f"{key} = {json.dumps(rule[key])}" for key in told]
 
 
 def answer_text(
@@ -74,6 +84,8 @@ def answer_text(
 ) -> str:
     "The answer in Markdown: recommendation, table, settings to paste, what was assumed."
     machines, speed = answer.machines, answer.machines.between.bandwidth * 8 / 1e6
+    table = answer.table.rename(columns={"arm": "method", "against All-Reduce": "against DDP"})
+    table["method"] = table["method"].map(label_of)
     lines = [
         f"**{answer.sentences[0]}**",
         f"Runs: {answer.setting}.",
@@ -81,7 +93,8 @@ def answer_text(
         f"{speed_in_words(speed)} and {1000 * machines.between.latency:.3g} ms between them, "
         f"{1000 * machines.compute:.3g} ms of computing a step; rho = {answer.rho:.2g}.",
         f"Target: a top-1 of {answer.target:.1f} %.",
-        answer.table.to_markdown(index=False, disable_numparse=True),
+        table.to_markdown(index=False, disable_numparse=True),
+        *[_BY_MACHINES] * bool(_configured(answer.arm)),
         "For the training half of the configuration:",
         "\n".join(["```toml", *_settings_of(answer.arm), "```"]),
         *answer.sentences[1:],
@@ -92,12 +105,12 @@ def answer_text(
 def _training_half(arm: Arm) -> str:  # TOML
     "The settings of the arm's runs, for real workers: without simulation and seed."
     left_out = ("simulate", "seed", "wandb", "workers_per_node")
-    train = arm.runs[0].record["config"]["train"]
+    train = arm.runs[0].record["config"]["train"] | _configured(arm)
     used = {key: value for key, value in train.items() if key in TrainConfig.model_fields and key not in left_out}
     always = {key: used[key] for key in ("name", "model", "strategy", "optimizer", "lr")}  # even the defaults
     differ = TrainConfig.model_validate(used).model_dump(mode="json", exclude_none=True, exclude_defaults=True)
-    head = f"# {arm.name}, as rscd advise recommends it, with the settings of its runs\n"
-    return head + tomli_w.dumps(always | differ)
+    head = f"# {arm.label}, as rscd advise recommends it, with the settings of its runs\n"
+    return head + f"# {_BY_MACHINES}\n" * bool(_configured(arm)) + tomli_w.dumps(always | differ)
 
 
 def save_answer(

@@ -20,20 +20,23 @@ from rscd_nb.analysis.arms import (
     Arm,
     Clock,
     arms_of,
+    by_machines,
     clock_of,
     largest_setting,
     seconds_to,
     steps_to,
     target_of,
     typical,
+    whole_message,
 )
 from .runs import Run
 from .statistics import FEWEST, interval, paired_differences
 from .words import listed, points, speed_in_words, to_unit
-from ..benchmarks.cost import ERROR, LOW, Machines, rho, traffic_of
+from ..benchmarks.cost import ERROR, LOW, Machines, rho, times_sent, traffic_of
 from ..config import TrainConfig
 from ..core import UserError
 from ..distributed.topology import make_topology
+from ..methods import SOONER, is_worth_own_models, label_of
 from ..models.model import make_model
 from ..released import released_names
 
@@ -44,14 +47,29 @@ SPEEDS = np.geomspace(1, 400_000, 300)  # Mbit/s
 
 
 def chance(
-    base: Arm,  # All-Reduce
+    base: Arm,  # to be beaten
     arm: Arm,  # another
     top1: float,  # percent
 ) -> float:  # LUCK with fewer than FEWEST common seeds that got there
     "Times sooner that an arm may be by the luck of its seeds: the 95 % interval of the ratio of steps reaches so far."
+    if arm.runs is base.runs:
+        return 1.0
     steps = [{run.seed: found for run in some.runs if (found := steps_to(run, top1))} for some in (base, arm)]
     ratios = [math.log(steps[0][seed] / steps[1][seed]) for seed in steps[0].keys() & steps[1].keys()]
     return math.exp(interval(ratios)[1]) if len(ratios) >= FEWEST else LUCK
+
+
+def _first_of(timed: list[tuple[Arm, float]]) -> tuple[Arm, float]:
+    "Of the arms that no other beats, the one that ends highest, with its time."
+    least = min(time for _, time in timed)
+    return max((pair for pair in timed if pair[1] <= WORTH * least), key=lambda pair: np.mean(pair[0].top1))
+
+
+def _with_one_model(arms: list[Arm], times: Sequence[float], top1: float) -> tuple[Arm, float]:
+    "The best arm that keeps one model, with its time: DDP, unless another is sooner beyond chance."
+    timed = [(arm, time) for arm, time in zip(arms, times, strict=True) if arm.has_one_model]
+    sooner = [(arm, time) for arm, time in timed if max(WORTH, chance(arms[0], arm, top1)) * time < times[0]]
+    return _first_of(sooner) if sooner else timed[0]
 
 
 def recommended(
@@ -59,15 +77,18 @@ def recommended(
     times: Sequence[float],  # seconds until the target; inf: not by every run
     top1: float,  # the target, percent
 ) -> Arm:  # raises UserError if no arm qualifies
-    "Of the arms that no other beats All-Reduce, or else the one that ends highest, if it is sooner beyond chance."
-    if math.isinf(least := min(times)):
+    "The best arm that keeps one model, unless another is much sooner, and beyond chance."
+    if math.isinf(min(times)):
         how = "choose a lower one with --target, or train for more epochs"
         raise UserError(f"no arm reached the target in every run; {how}.")
-    near = [arm for arm, time in zip(arms, times, strict=True) if time <= WORTH * least]
-    if arms[0] in near:
-        return arms[0]
-    best = max(near, key=lambda arm: np.mean(arm.top1))
-    return best if times[0] > chance(arms[0], best, top1) * times[arms.index(best)] else arms[0]
+    best, needed = _with_one_model(arms, times, top1)
+    sooner = [
+        (arm, time)
+        for arm, time in zip(arms, times, strict=True)
+        if not arm.has_one_model and time < needed
+        if is_worth_own_models(lead := needed / time if time else math.inf) and lead > chance(best, arm, top1)
+    ]
+    return _first_of(sooner)[0] if sooner else best
 
 # %% ../../nbs/analysis/76_advise.ipynb #78c3b245
 def over_bandwidth(
@@ -96,10 +117,8 @@ def changes(
     stays = recommended(arms, list(times.iloc[-1]), top1)
     for k in range(len(times) - 1, -1, -1):
         row = dict(zip(times, times.iloc[k], strict=True))
-        if row[stays.name] <= WORTH * min(row.values()):
-            continue
         new = recommended(arms, list(row.values()), top1)
-        if new is not stays:
+        if new.has_one_model != stays.has_one_model or row[stays.name] > WORTH * row[new.name]:
             found.append((float(times.index[min(k + 1, len(times) - 1)]), stays))
             stays = new
     return [(0.0, stays), *found[::-1]]
@@ -111,27 +130,30 @@ def _gains(base: Arm, arm: Arm) -> list[float]:
     return [*paired_differences(*top1).values()]
 
 
-def _reason(base: Arm, best: Arm, times: dict[str, list[float | None]]) -> str:
+def _reason(arms: list[Arm], best: Arm, times: dict[str, list[float | None]], top1: float) -> str:
     "The recommendation."
-    if best is base:
-        return f"Stay with All-Reduce: no other arm reaches the target {100 * (WORTH - 1):.0f} % sooner, beyond chance."
-    gain, gains = typical(times[base.name]) / typical(times[best.name]), _gains(base, best)
-    leave = "Leave All-Reduce"
-    if best.rule["strategy"] == "allreduce":
-        leave = "Stay with All-Reduce, but compress or thin out what it sends"
-    sooner = f"It reaches the target {gain:.2g} times sooner than All-Reduce"
-    if math.isinf(gain):
-        sooner = "All-Reduce did not reach the target in every run"
-    ends = f", and ends {points(*interval(gains))} points of top-1 from it" if gains else ""
-    return f"{leave}: choose {best.name}. {sooner}{ends}."
+    seconds = {name: typical(found) for name, found in times.items()}
+    rival = arms[0] if best.has_one_model else _with_one_model(arms, list(seconds.values()), top1)[0]
+    said = f"Take {best.label}: it reaches the target after {to_unit(seconds[best.name])}"
+    if math.isinf(seconds[rival.name]):
+        said += f", which {rival.label} did not in every run"
+    elif rival is not best:
+        said += f", {seconds[rival.name] / seconds[best.name]:.1f} times sooner than {rival.label}"
+    said += ", and all workers keep one model." if best.has_one_model else "."
+    if best.runs is not arms[0].runs and (gains := _gains(arms[0], best)):
+        said += f" It ends {points(*interval(gains))} points of top-1 from DDP."
+    first = min(arms, key=lambda arm: seconds[arm.name])
+    if best.has_one_model and not first.has_one_model:
+        said += f" With {first.label} it is sooner, but not surely {SOONER} times, and its workers' models differ."
+    return said
 
 
 def _turns(found: list[tuple[float, Arm]]) -> str:
     "Bandwidths at which another arm would be recommended."
     if len(found) == 1:
-        return f"The recommendation is the same on a network of any speed: {found[0][1].name}."
+        return f"The recommendation is the same on a network of any speed: {found[0][1].label}."
     ends = [f"below {speed_in_words(low)}" for low, _ in found[1:]] + ["above that"]
-    spans = [f"{end} {arm.name}" for end, (_, arm) in zip(ends, found, strict=True)]
+    spans = [f"{end} {arm.label}" for end, (_, arm) in zip(ends, found, strict=True)]
     return f"By speed between nodes choose {', '.join(spans)}."
 
 
@@ -141,13 +163,15 @@ def _assumptions(runs: list[Run], arms: list[Arm], clocks: dict[str, Clock]) -> 
     validation = f"{to_unit(clock.scoring)} for each validation"
     before = f"{to_unit(clock.startup)} of start-up and " if clock.startup else ""
     said = [f"Time to target includes {before}{validation}; loading images is taken to keep up."]
-    if guessed := [name for name, clock in clocks.items() if not clock.measured]:
-        low = listed([f"{100 * share:.0f} % ({name})" for name, share in LOW.items()])
+    if guessed := [label_of(name) for name, clock in clocks.items() if not clock.measured]:
+        low = listed([f"{100 * share:.0f} % ({label_of(name)})" for name, share in LOW.items()])
         said.append(f"Seconds a step are predicted for {listed(guessed)}, mostly too low: in the median by {low}.")
     if any(len({run.rule["lr"] for run in runs if run.rule | {"lr": 0} == arm.rule | {"lr": 0}}) > 1 for arm in arms):
         said.append("Of several learning rates an arm has the one that ends highest.")
     if not any(arm.rule["strategy"] == "allreduce" and arm.rule["wire"] != "fp32" for arm in arms):
-        said.append("No compressed All-Reduce is among the runs: train one with --set train.wire=lowrank to compare.")
+        said.append("No compressed DDP is among the runs: train PowerSGD with --set train.wire=lowrank to compare.")
+    if any(arm.changed for arm in arms):
+        said.append("DDP by machines is taken to learn as DDP does, and has its runs; its MB are a machine's.")
     return said
 
 
@@ -157,10 +181,11 @@ def _next(best: Arm, clocks: dict[str, Clock], times: dict[str, list[float | Non
     for name, found in times.items():
         guessed = not (clocks[name].measured and clocks[best.name].measured)
         if name != best.name and guessed and typical(found) < (1 + ERROR) * mine:
-            return f"{name} is so near that a predicted step may turn the answer: first run rscd bench cluster there."
+            near = f"{label_of(name)} is so near that a predicted step may turn the answer"
+            return f"{near}. Measure both there: rscd compare for a script, rscd bench cluster for these runs."
     if len(best.runs) < FEWEST:
-        return f"Most would be learnt from more seeds: {best.name} has {len(best.runs)}, an interval needs {FEWEST}."
-    return "Most would be learnt from a bench on the cluster itself: rscd bench cluster"
+        return f"Most would be learnt from more seeds: {best.label} has {len(best.runs)}, an interval needs {FEWEST}."
+    return "Most would be learnt on the cluster itself: rscd compare for a script, rscd bench cluster for these runs."
 
 # %% ../../nbs/analysis/76_advise.ipynb #e52e6b53
 @dataclass(frozen=True)
@@ -171,7 +196,7 @@ class Answer:
     target: float  # top-1, percent
     machines: Machines  # on which
     rho: float  # time of All-Reduce's bytes over the time of computing
-    table: pd.DataFrame  # a row per arm, ready to print
+    table: pd.DataFrame  # a row per arm, in words
     arms: list[Arm]  # All-Reduce first
     arm: Arm  # the recommended one
     sentences: list[str]  # the recommendation, where it changes, what was assumed, what would sharpen it
@@ -199,17 +224,20 @@ def _time_in_words(times: list[float | None]) -> str:
     return to_unit(mean) + ("" if math.isnan(half) else f" ± {100 * half / mean:.0f} %")
 
 
-def _row(arm: Arm, base: Arm, clock: Clock, times: list[float | None]) -> dict:
+def _row(arm: Arm, base: Arm, clock: Clock, times: list[float | None], machines: Machines) -> dict:
     "A row of the table."
     gains, record = _gains(base, arm), arm.runs[0].record
     memory = _memory(json.dumps(record["config"]["train"]), record["world_size"], len(record["data"]["classes"]))
     sent = f"{record['bytes_sent'] / record['steps'] / 1e6:.2g}" if "bytes_sent" in record else "-"
+    if arm.changed and (traffic := traffic_of(arm.rule)):
+        sent = f"{whole_message(arm) * times_sent(traffic, machines.workers, machines.per_node) / 1e6:.2g}"
     return {
         "arm": arm.name,
+        "one model": "yes" if arm.has_one_model else "no",
         "time to target": _time_in_words(times),
         "ms a step": f"{1000 * clock.later:.3g}" + ("" if clock.measured else " (predicted)"),
         "final top-1 (%)": f"{np.mean(arm.top1):.1f}",
-        "against All-Reduce": "-" if arm is base or not gains else points(*interval(gains)),
+        "against All-Reduce": "-" if arm.runs is base.runs or not gains else points(*interval(gains)),
         "MB a step": sent,
         "MB a worker": f"{memory / 1e6:.3g}",
         "seeds": len(arm.runs),
@@ -225,7 +253,7 @@ def _fitting(arms: list[Arm], machines: Machines) -> tuple[list[Arm], list[str]]
                 make_topology(traffic.topology, machines.workers, machines.per_node)
             fit.append(arm)
         except UserError as e:
-            said.append(f"{arm.name} is left out: {e}")
+            said.append(f"{arm.label} is left out: {e}")
     return fit, said
 
 
@@ -243,18 +271,20 @@ def advise(
         how = f"train with --simulate {workers}, or give a cluster of {setting.workers}"
         raise UserError(f"the runs have {setting.workers} workers and the cluster {workers}; {how}.")
     arms, left_out = _fitting(arms_of(mine), machines)
+    if machines.nodes > 1 and machines.per_node > 1:
+        arms.insert(1, by_machines(arms[0]))
     if len(arms) < 2:
         how = "train others, as with rscd sweep config/sweep/should_i_gossip.toml."
-        raise UserError(" ".join(["only All-Reduce is among the runs;", how, *left_out]))
+        raise UserError(" ".join(["only All-Reduce (DDP) is among the runs;", how, *left_out]))
     top1 = target_of(arms, target)
     clocks = {arm.name: clock_of(arm, machines, benched, startup=startup) for arm in arms}
     times = {arm.name: seconds_to(arm, clocks[arm.name], top1) for arm in arms}
     best = recommended(arms, [typical(found) for found in times.values()], top1)
     curves = over_bandwidth(arms, machines, top1, benched, startup)
-    said = [_reason(arms[0], best, times), _turns(changes(arms, curves, top1)), *left_out]
+    said = [_reason(arms, best, times, top1), _turns(changes(arms, curves, top1)), *left_out]
     said += [*_assumptions(mine, arms, clocks), _next(best, clocks, times)]
     trained = f"{setting.model} on {setting.data}, {setting.epochs} epochs, {workers} workers, batch {setting.batch}"
-    table = pd.DataFrame([_row(arm, arms[0], clocks[arm.name], times[arm.name]) for arm in arms])
+    table = pd.DataFrame([_row(arm, arms[0], clocks[arm.name], times[arm.name], machines) for arm in arms])
     timed = {name: typical(found) for name, found in times.items() if clocks[name].measured}
     measured = {name: seconds for name, seconds in timed.items() if math.isfinite(seconds)}
     ratio = rho(machines, mine[0].record["parameters"])

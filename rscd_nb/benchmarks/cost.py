@@ -84,6 +84,8 @@ def traffic_of(
     strategy, wire, every = rule["strategy"], rule.get("wire", "fp32"), rule.get("sync_every", 1)
     if strategy == "none":
         return None
+    if strategy == "ddp-machines":  # DDP's buckets, in bf16
+        return Traffic("complete", True, 1, "backward", BUCKET_MB / 2, swaps=True, first_mb=FIRST_MB / 2, inside=2)
     of_fp32 = BITS.get(wire, 32) / 32  # buckets are filled by weights, and a message of few bits is smaller
     if strategy == "allreduce":
         bucket = math.inf if wire == "lowrank" else of_fp32 * (rule.get("bucket_mb") or BUCKET_MB)
@@ -104,7 +106,7 @@ def message_bytes(
     parameters: int,  # weights of the model
 ) -> float | None:  # None: it cannot be told from these
     "Size of a message that holds the whole model, or its whole gradient."
-    wire = rule.get("wire", "fp32")
+    wire = "bf16" if rule.get("strategy") == "ddp-machines" else rule.get("wire", "fp32")
     return parameters * BITS[wire] / 8 if wire in BITS and rule.get("second_moment") not in SHARED else None
 
 

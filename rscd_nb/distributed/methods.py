@@ -27,6 +27,7 @@ from .compression import find_wire
 from .data_parallel import GossipDataParallel
 from .ddp_interface import TorchDDP
 from .transport import Machine, count_workers, swap, whereabouts
+from ..methods import LABELS
 
 # %% ../../nbs/distributed/methods.ipynb #0a092824
 class DiLoCoDataParallel(GossipDataParallel):
@@ -224,13 +225,13 @@ _OF_GOSSIP = (*_RARELY, "compression_rank", "bucket_cap_mb", "topology", "order"
 _PLAIN_MEAN = {"sync_every": 8, "outer_lr": 1.0, "outer_momentum": 0.0}
 _AS_DECENT_DP = {"compression": "fp32", "order": "awc", "correct_noise": False, "bucket_cap_mb": 25}
 METHODS = {
-    "ddp-machines": Method("DDP by machines", ("compression",)),
-    "ddp": Method("DDP"),
-    "powersgd": Method("PowerSGD", ("compression_rank",)),
-    "gossip": Method("gossip", _OF_GOSSIP, GossipDataParallel),
-    "local-sgd": Method("local SGD", _RARELY, DiLoCoDataParallel, _PLAIN_MEAN),
-    "diloco": Method("DiLoCo", _RARELY, DiLoCoDataParallel, {"sync_every": 16, "compression": "int4"}),
-    "decent-dp": Method("decent-dp's rule", ("topology", "timeout"), GossipDataParallel, _AS_DECENT_DP),
+    "ddp-machines": Method(LABELS["ddp-machines"], ("compression",)),
+    "ddp": Method(LABELS["ddp"]),
+    "powersgd": Method(LABELS["powersgd"], ("compression_rank",)),
+    "gossip": Method(LABELS["gossip"], _OF_GOSSIP, GossipDataParallel),
+    "local-sgd": Method(LABELS["local-sgd"], _RARELY, DiLoCoDataParallel, _PLAIN_MEAN),
+    "diloco": Method(LABELS["diloco"], _RARELY, DiLoCoDataParallel, {"sync_every": 16, "compression": "int4"}),
+    "decent-dp": Method(LABELS["decent-dp"], ("topology", "timeout"), GossipDataParallel, _AS_DECENT_DP),
 }
 POWERSGD_RANK = 8  # lower ones lost accuracy in the study
 
