@@ -46,6 +46,7 @@ class TrialRecorder:
         self.is_cut_short = False
         self._passes: list[tuple[int, float, Tensor]] = []  # steps before each, its time, and its loss
         self._next_question = _FEWEST  # in backward passes
+        self._longest = 0.0  # seconds between two passes: to compile an exchange is not to use up a trial
         self._scaled: tuple[int, Tensor] | None = None  # id of a scaled loss, and the loss itself
         rank = int(os.environ.get("RANK", 0))
         for seed in (random.seed, np.random.seed, torch.manual_seed):  # the same start for all methods
@@ -88,7 +89,9 @@ class TrialRecorder:
         now = time.perf_counter() - Workers.seconds_in_vain  # which a training pays once
         self._passes.append((self._steps(), now, loss.detach().float().mean()))
         if len(self._passes) > WARM_UP:
-            elapsed = now - self._passes[WARM_UP][1]
+            if len(self._passes) > WARM_UP + 1:
+                self._longest = max(self._longest, now - self._passes[-2][1])
+            elapsed = now - self._passes[WARM_UP][1] - self._longest
             self._bar.update(min(elapsed, self.seconds) - self._bar.n)
             if len(self._passes) == self._next_question:
                 self._ask_rank_0(elapsed)

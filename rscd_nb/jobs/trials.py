@@ -15,7 +15,7 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from statistics import fmean
+from statistics import fmean, median_low
 from typing import Any
 
 import numpy as np
@@ -31,7 +31,8 @@ from .saved_files import restore_checkpoints
 from .script import Plan
 from .together import together
 from .trial_recorder import WARM_UP
-from .verdict import SOONER, Trial, advice, choose, draw_trials, table_of
+from .verdict import Trial, advice, choose, draw_trials, table_of
+from ..methods import SOONER
 
 # %% ../../nbs/jobs/trials.ipynb #b9ec380e
 _TOO_SHORT = f"the script took fewer than {WARM_UP + 3} steps; if it had finished before, have it begin anew."
@@ -49,10 +50,12 @@ def _without_pauses(
     seconds: np.ndarray,  # of each step
     period: int,  # steps between two exchanges
 ) -> np.ndarray:
-    "Times with the longest few as usual: compiling, and the checks after 4, 8, 16, ... steps, fade in a long training."
-    usual = np.resize([np.median(seconds[k::period]) for k in range(min(period, len(seconds)))], len(seconds))
-    longest = np.argsort(usual - seconds)[: len(seconds).bit_length()]
-    seconds[longest] = np.minimum(seconds, usual)[longest]
+    "Times without the longest few pauses: compiling, and the checks after 4, 8, ... steps, fade in a long training."
+    phases = np.array([median_low(seconds[k::period]) for k in range(min(period, len(seconds)))])
+    spread = np.where(phases == phases.max(), phases.sum(), phases)  # an exchange waits for a whole period's laggard
+    usual, allowed = np.resize(phases, len(seconds)), np.resize(phases + spread, len(seconds))
+    longest = np.argsort(allowed - seconds)[: len(seconds).bit_length()]
+    seconds[longest] = np.where(seconds > allowed, usual, seconds)[longest]
     return seconds
 
 
@@ -220,7 +223,9 @@ class Comparison:
 
     def _try(self, method: str) -> Trial | None:  # None: it failed
         label = METHODS[method].label
-        _say(f"{label}, for {self.seconds:g} s or to the script's end")
+        planned = list(dict.fromkeys(self.methods or METHODS))
+        place = f"method {planned.index(method) + 1} of {len(planned)}"
+        _say(f"{place}: {label}, for {self.seconds:g} s or to the script's end")
         try:
             plan = plan_for(method, {}, on_machines=bool(self.machines))
             with logger.contextualize(is_repeated=True):  # machines meet as they did for the probe

@@ -13,13 +13,14 @@ from functools import cached_property
 from pathlib import Path
 
 import numpy as np
+from scipy.optimize import isotonic_regression
 from tabulate import tabulate
 
 from ..core import replacing
 from ..distributed.methods import METHODS
+from ..methods import SOONER, is_worth_own_models
 
 # %% ../../nbs/jobs/verdict.ipynb #219eb5dd
-SOONER = 1.3  # times, for a method with a model for each worker
 _NEAR = 0.02  # of the way from the first loss to the lowest
 
 
@@ -50,6 +51,11 @@ class Trial:
         half = len(self.times) // 2
         return abs(self.times[half - 1] / half / self.seconds - 1) * 2
 
+    @property
+    def is_too_short(self) -> bool:
+        "Whether it ended before its second exchange, and so tells little of what exchanges cost."
+        return len(self.times) <= 2 * METHODS[self.method].defaults.get("sync_every", 0)
+
     @cached_property
     def curve(self) -> np.ndarray:
         "At each step the mean loss of the latest tenth of the steps, and of ten at least."
@@ -57,63 +63,100 @@ class Trial:
         starts = (ends - np.maximum(10, ends // 10)).clip(min=0)
         return (sums[ends] - sums[starts]) / (ends - starts)
 
+    @cached_property
+    def kept(self) -> np.ndarray:
+        "The nearest curve that never rises: a dip that does not last is no progress."
+        return isotonic_regression(self.curve, increasing=False).x
+
+    @property
+    def noise(self) -> float:
+        "Standard error of the curve's end."
+        latest = self.losses[-max(10, len(self.losses) // 10) :]
+        return float(np.std(np.diff(latest)) / math.sqrt(2 * len(latest)))
+
     def time_to(self, loss: float) -> float:
         "Seconds until the loss was as low; infinite if it never was."
-        return next((time for time, here in zip(self.times, self.curve) if here <= loss), math.inf)
+        step = np.count_nonzero(self.kept > loss)
+        return self.times[step] if step < len(self.times) else math.inf
+
+    def lead_over(self, other: "Trial", loss: float) -> float:
+        "How many times sooner it was than another, in the median over the later half of that one's way to a loss."
+        last = min(np.count_nonzero(other.kept > loss), len(other.times) - 1)
+        losses = other.kept[np.linspace(last // 2, last, 25, dtype=int)].clip(min=loss)
+        return float(np.median([other.time_to(here) / self.time_to(here) for here in losses]))
 
 
 def _first_of(trials: Sequence[Trial]) -> tuple[Trial, float]:
     "The trial that first came near the lowest loss, and that loss."
-    lowest = min(trial.curve.min() for trial in trials)
-    target = lowest + _NEAR * min(max(trial.curve[0] for trial in trials) - lowest, 2 * abs(lowest))
+    deepest = min(trials, key=lambda trial: trial.kept[-1])
+    lowest, first = deepest.kept[-1], max(trial.kept[0] for trial in trials)
+    margin = max(_NEAR * min(first - lowest, 2 * abs(lowest)), 2 * deepest.noise)
+    target = lowest + min(margin, (first - lowest) / 4)
     return min(trials, key=lambda trial: trial.time_to(target)), target
+
+
+def _steady_lead(trial: Trial, rival: Trial, target: float) -> float:
+    "How many times sooner a trial was than a rival, both at a loss and on the way there."
+    return min(trial.lead_over(rival, target), rival.time_to(target) / trial.time_to(target))
+
+
+def _kinds(trials: Sequence[Trial]) -> tuple[list[Trial], list[Trial]]:
+    "The trials that can be named: those with one model, and those with a model for each worker."
+    with_one = [trial for trial in trials if not METHODS[trial.method].wrapper]
+    return with_one, [trial for trial in trials if not trial.has_one_model and not trial.is_too_short]
 
 
 def choose(trials: Sequence[Trial]) -> tuple[Trial, float]:
     "The method to take, and the loss by which the two kinds were compared."
-    with_one = [trial for trial in trials if not METHODS[trial.method].wrapper]
-    with_many = [trial for trial in trials if not trial.has_one_model]
-    if not with_one or not with_many:
-        return _first_of(with_one or trials)
+    with_one, with_many = _kinds(trials)
+    if not with_one:
+        return _first_of([trial for trial in trials if not trial.is_too_short] or trials)
     best, target = _first_of(with_one)
-    sooner = [trial for trial in with_many if SOONER * trial.time_to(target) <= best.time_to(target)]
+    sooner = [trial for trial in with_many if is_worth_own_models(_steady_lead(trial, best, target))]
     return (_first_of(sooner)[0] if sooner else best), target
 
 
-def _lead(best: Trial, other: Trial) -> float:
-    "How many times sooner a trial was at the lowest loss that another has reached, too."
-    loss = max(best.curve.min(), other.curve.min())
-    return other.time_to(loss) / best.time_to(loss)
+def _between_kinds(best: Trial, trials: Sequence[Trial]) -> list[str]:
+    "Why the choice is of its kind, and how sure that is."
+    with_one, with_many = _kinds(trials)
+    if not with_one or not with_many:
+        return []
+    rival, target = _first_of(with_one)
+    other = max(with_many, key=lambda trial: _steady_lead(trial, rival, target)) if best is rival else best
+    if other.time_to(target) >= rival.time_to(target):
+        return []
+    lead, doubt = _steady_lead(other, rival, target), 1.1 + max(rival.variation, other.variation)
+    line = f"{other.label} was {lead:.2f} times sooner than {rival.label}, there and on the way; "
+    line += f"a model for each worker needs {SOONER}"
+    return [line + (": too close to be sure." if SOONER / doubt < lead < SOONER * doubt else ".")]
 
 
 def advice(trials: Sequence[Trial]) -> list[str]:
     "Which method to take, why, and how sure that is."
     best, target = choose(trials)
-    lines = [f"take {best.label}: it was at a loss of {target:.3g} after {_seconds(best.time_to(target))}"]
-    if best.has_one_model:
-        lines[0] += ", and all workers keep one model."
-    elif rivals := [trial for trial in trials if trial.has_one_model]:
-        rival = min(rivals, key=lambda trial: trial.time_to(target))
-        lines[0] += f", {rival.time_to(target) / best.time_to(target):.1f} times sooner than {rival.label}."
-    else:
-        lines[0] += "."
-    first = min(trials, key=lambda trial: trial.time_to(target))
-    if best.has_one_model and not first.has_one_model:
-        lines.append(f"{first.label} was there sooner, but not {SOONER} times, and its workers' models differ.")
-    elif first is not best and not best.has_one_model:
-        lines.append(f"{first.label} was there sooner, but {best.label} was first at a lower loss.")
-    return lines + _doubts(best, [trial for trial in trials if trial is not best])
+    reason = f"take {best.label}: it was at a loss of {target:.3g} after {_seconds(best.time_to(target))}"
+    lines = [reason + (", and all workers keep one model." if best.has_one_model else ".")]
+    lines += _between_kinds(best, trials)
+    judged = [trial for trial in trials if trial is not best and not trial.is_too_short]
+    if not best.has_one_model:
+        first = min([best, *judged], key=lambda trial: trial.time_to(target))
+        if first is not best:
+            lines.append(f"{first.label} was there sooner, but {best.label} kept its lead or came to a lower loss.")
+        lines.append("the script will save one worker's model; rscd run --save-mean FILE saves the mean of all.")
+    if short := [trial.label for trial in trials if trial.is_too_short]:
+        lines.append(f"too few exchanges to judge {' and '.join(short)}: give a longer --for.")
+    return lines + _doubts(best, judged)
 
 
 def _doubts(best: Trial, others: Sequence[Trial]) -> list[str]:
     "How sure a choice is."
     lines = []
     if alike := [trial for trial in others if trial.has_one_model == best.has_one_model]:
-        second = min(alike, key=lambda trial: _lead(best, trial))
-        lead, variation = _lead(best, second), max(best.variation, second.variation)
-        how = "a clear lead over" if lead > 1.1 + variation else "too close to be sure against"
+        second = min(alike, key=lambda trial: best.lead_over(trial, best.kept[-1]))
+        lead, variation = best.lead_over(second, best.kept[-1]), max(best.variation, second.variation)
+        how = "has a clear lead over" if lead > 1.1 + variation else "is too close to be sure against"
         lines.append(
-            f"that is {how} {second.label}, which took {lead:.2f} times as long to the same loss; "
+            f"{best.label} {how} {second.label}, which took {lead:.2f} times as long to the same losses; "
             f"step times varied by {100 * variation:.0f} %."
         )
     if best.curve[-1] >= best.curve[: len(best.curve) // 4].mean():
@@ -144,7 +187,7 @@ def table_of(
             "MB on the cable" if has_cable else "MB a worker": f"{trial.sent / 1e6:.3g}",
             "steps": len(trial.times),
             "last loss": f"{trial.curve[-1]:.3g}",
-            f"time to {target:.3g}": _seconds(trial.time_to(target)).replace("never", "-"),
+            f"time to loss {target:.3g}": _seconds(trial.time_to(target)).replace("never", "-"),
         }
         for trial in sorted(trials, key=lambda trial: (trial.time_to(target), trial.curve[-1]))
     ]
