@@ -1,4 +1,4 @@
-"""`rscd compare`, typed on two machines."""
+"""Every method, and `rscd compare`, typed on two machines."""
 
 import json
 import time
@@ -6,9 +6,11 @@ import unittest
 from contextlib import suppress
 
 import psutil
+import torch
 from test_machines import LIMIT, joined
 
 from rscd_nb.jobs.netlab import obstacle
+from rscd_nb.methods import LABELS
 
 SCRIPT = """
 import torch
@@ -23,6 +25,43 @@ while True:
     model(torch.randn(16, 1000)).square().mean().backward()
     optimizer.step()
 """
+WITH_EACH = """
+import sys
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
+
+from rscd_nb import parallelize
+
+dist.init_process_group("gloo")
+torch.manual_seed(0)
+x = torch.randn(1280, 16)
+y = (x @ torch.randn(16, 4)).argmax(1)
+data, found = TensorDataset(x[256:], y[256:]), {}
+for method in sys.argv[1:]:
+    options = {"compression": "fp32"} if method == "ddp-machines" else {}
+    if method in ("gossip", "local-sgd", "diloco") and dist.get_world_size() == 4:
+        options = {"between": "machines"}
+    torch.manual_seed(0)
+    network = nn.Sequential(nn.Linear(16, 64), nn.Tanh(), nn.Linear(64, 64), nn.Tanh(), nn.Linear(64, 4))
+    model, sampler = parallelize(network, method, **options), DistributedSampler(data)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.2)
+    for epoch in range(3):
+        sampler.set_epoch(epoch)
+        for inputs, labels in DataLoader(data, 64 // dist.get_world_size(), sampler=sampler):
+            optimizer.zero_grad()
+            nn.functional.cross_entropy(model(inputs), labels).backward()
+            optimizer.step()
+        if dist.get_rank() == 0:
+            with torch.no_grad():
+                right = (network(x[:256]).argmax(1) == y[:256]).float().mean()
+                found[method] = right, nn.utils.parameters_to_vector(network.parameters())
+            torch.save(found, "found.pt")
+        dist.barrier()
+dist.destroy_process_group()
+"""
 LINE = "compare --machines 2 --meet desk1 --nproc 1 --for 2s --methods ddp-machines,gossip train.py"
 
 
@@ -31,6 +70,32 @@ def has_worker(launcher):
     with suppress(psutil.Error):
         workers = [p for p in psutil.Process(launcher.pid).children(True) if "execute_script" in " ".join(p.cmdline())]
         return any("libtorch" in part.path for worker in workers for part in worker.memory_maps())
+
+
+@unittest.skipIf(obstacle(), "no network namespaces here")
+class EveryMethod(unittest.TestCase):
+    """A script with a sampler and evaluation on rank 0 learns with each, and ddp-machines in fp32 is DDP."""
+
+    def train(self, machines, options):
+        for machine in machines:
+            (machine.folder / "train.py").write_text(WITH_EACH)
+        line = f"run --nproc 2 {options} train.py {' '.join(LABELS)}"
+        for machine, process in [(machine, machine.rscd(line)) for machine in machines]:
+            self.assertEqual(process.wait(LIMIT), 0, machine.log.read_text())
+        found = torch.load(machines[0].folder / "found.pt")
+        for method in LABELS:
+            self.assertGreater(found[method][0], 0.75, method)  # a guess is right in one of four
+        torch.testing.assert_close(found["ddp-machines"][1], found["ddp"][1], rtol=0, atol=1e-5)
+        for method in LABELS.keys() - {"ddp", "ddp-machines"}:
+            self.assertGreater((found[method][1] - found["ddp"][1]).abs().max(), 1e-4, method)
+
+    def test_on_one_machine(self):
+        with joined() as machines:
+            self.train(machines[:1], "")
+
+    def test_on_two_machines(self):
+        with joined() as machines:
+            self.train(machines, "--machines 2 --meet desk1")
 
 
 @unittest.skipIf(obstacle(), "no network namespaces here")
