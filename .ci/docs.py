@@ -35,6 +35,10 @@ SHOWN = (".csv", ".json", ".png", ".svg", ".txt")  # files that a browser shows;
 LINK = re.compile(r"\[((?:[^\[\]]|\[[^\[\]]*\])*)\]\(([^()\s]+)\)")
 FIGURE = re.compile(r"^!\[([^\]\"]+)\]\((\S+)\)(?=\n\n\*\w)", re.M)  # with a caption below, which Quarto would repeat
 ROW = re.compile(r"^\|.*$", re.M)  # of a table
+WIDGET_SCRIPTS = re.compile(  # RequireJS and jQuery, from another server
+    r"""<script src="https://[^"]*/(require|jquery)\.min\.js"[^>]*></script>"""
+    r"""|<script[^>]*>define\('jquery'[^<]*</script>"""
+)
 
 
 # Links
@@ -271,6 +275,12 @@ def show_panels(tree: Path) -> None:
             execute.execute(tree / page, (ROOT / "nbs" / page).parent)
 
 
+def drop_widget_scripts(site: Path) -> None:
+    """Quarto takes every output in HTML for a widget, and adds scripts for it. Tables and pictures need none."""
+    for path in site.rglob("*.html"):
+        path.write_text(WIDGET_SCRIPTS.sub("", path.read_text()))
+
+
 def main() -> None:
     """Build the site."""
     command = quarto.command()  # first: without it there will be no site
@@ -279,6 +289,7 @@ def main() -> None:
     add_pages(tree)
     link_within(tree)
     subprocess.run([*command, "render", "--no-cache"], cwd=tree, check=True)
+    drop_widget_scripts(tree / "_docs")
     shutil.rmtree(ROOT / "_docs", ignore_errors=True)
     (tree / "_docs").rename(ROOT / "_docs")
     print("the site is in _docs: open _docs/index.html, or type python -m http.server --directory _docs")

@@ -5,8 +5,8 @@ project:
 format:
   html:
     theme:
-      light: cosmo
-      dark: darkly
+      light: [cosmo, fonts.scss]
+      dark: [darkly, fonts.scss]
     css: styles.css
     toc: true
     code-overflow: wrap

@@ -17,6 +17,8 @@ COPY = 'git ls-files -z --cached --others --exclude-standard | xargs -0 cp --par
 # Of nbdev, Quarto and widgets.
 MARKERS = re.compile(r"`?\{python\}|^:::|\{fig-alt=|\{\.btn|^#\| |\{\{<|VBox\(|output-file:", re.M)
 EXPLAINS_MARKERS = "prose.html"
+ELSEWHERE = re.compile(r"(https?:)?//")
+IN_STYLES = re.compile(r"""(?:@import\s*|url\()["']?((?:https?:)?//[^"')]+)""")  # what a style sheet loads
 
 
 class Page(HTMLParser):
@@ -25,6 +27,7 @@ class Page(HTMLParser):
     def __init__(self, path: Path):
         super().__init__()
         self.targets: list[str] = []
+        self.loads: list[str] = []  # what a browser fetches unasked
         self.anchors: set[str] = set()
         self.prose: list[str] = []
         self.inside: list[str] = []  # elements whose text is not prose
@@ -35,6 +38,8 @@ class Page(HTMLParser):
         for name, value in attrs:
             if name in ("href", "src") and value:
                 self.targets.append(value)
+                if name == "src" or ("rel", "stylesheet") in attrs:
+                    self.loads.append(value)
             elif name in ("id", "name") and value:
                 self.anchors.add(value)
         if tag in ("pre", "code", "script", "style"):
@@ -78,6 +83,11 @@ class Site:
                     wrong.append(f"{path.name}: {target} has no such place")
         return wrong
 
+    def from_elsewhere(self) -> set[str]:
+        """Scripts, styles, fonts and pictures that come from other servers."""
+        loads = {address for page in self.pages.values() for address in page.loads if ELSEWHERE.match(address)}
+        return loads.union(*(IN_STYLES.findall(path.read_text()) for path in self.folder.rglob("*.css")))
+
     def raw(self) -> list[str]:
         """Markers that a reader sees."""
         found = ((path, MARKERS.search("".join(page.prose))) for path, page in self.pages.items())
@@ -99,5 +109,6 @@ class Built(unittest.TestCase):
             self.assertGreater(len(site.pages), 150)
             self.assertEqual(site.dead(), [])
             self.assertEqual(site.raw(), [])
+            self.assertEqual(site.from_elsewhere(), set())
             searched = json.loads((site.folder / "search.json").read_text())
             self.assertTrue(any("install" in section["title"].lower() for section in searched))
