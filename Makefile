@@ -35,7 +35,7 @@ test-rest: .venv/tests  ## what test-all has and test has not
 	.venv/bin/python .ci/test.py rest
 
 lab: .venv/installed  ## the notebooks in JupyterLab
-	.venv/bin/jupyter lab --LabApp.default_url=/lab/tree/nbs/start.ipynb --ContentsManager.pre_save_hook=rscd_nb.lab.before_saving $(if $(filter 0,$(shell id -u)),--allow-root)
+	.venv/bin/jupyter lab --LabApp.default_url=/lab/tree/nbs/start.ipynb --LabApp.app_settings_dir=.ci/lab --ContentsManager.pre_save_hook=rscd_nb.lab.before_saving $(if $(filter 0,$(shell id -u)),--allow-root)
 
 slurm-lab: .venv/installed  ## a shell with a Slurm cluster of this machine alone (needs slurm-wlm and munge)
 	.venv/bin/python -m rscd_nb.jobs.slurmlab

@@ -57,8 +57,8 @@ def copy_tree(to: Path) -> None:
 
 
 def lab_options() -> list[str]:
-    "What `make lab` tells JupyterLab about saving."
-    return [word for word in (ROOT / "Makefile").read_text().split() if word.startswith("--ContentsManager.")]
+    "What `make lab` tells JupyterLab about saving and about kernels."
+    return [word for word in (ROOT / "Makefile").read_text().split() if word.startswith(("--ContentsManager.", "--LabApp.app_settings_dir="))]
 
 
 def start_lab(tmp: Path) -> tuple[subprocess.Popen, str, str]:  # the server, its address, its token
@@ -212,6 +212,20 @@ def visit(browser, address: str, token: str, name: str, tree: Path, out: Path, s
         photograph(page, out / f"{Path(name).stem}")
 
 
+def open_without_kernelspec(browser, address: str, token: str, tree: Path) -> None:
+    "Many notebooks name no kernel: JupyterLab must start Python without asking."
+    (tree / "data").mkdir(exist_ok=True)  # git ignores it
+    (tree / "data/bare.ipynb").write_text(json.dumps({"cells": [], "metadata": {}, "nbformat": 4, "nbformat_minor": 5}))
+    page = browser.new_page()
+    page.goto(f"{address}/lab/workspaces/auto-bare/tree/data/bare.ipynb?token={token}", timeout=1000 * PATIENCE)
+    question = page.locator(".jp-Dialog", has_text="Select Kernel")
+    question.or_(page.locator("#jp-main-statusbar", has_text="| Idle")).first.wait_for(timeout=1000 * PATIENCE)
+    if question.count():
+        raise Failed("JupyterLab asks for a kernel where a notebook names none.")
+    print("ok     a notebook that names no kernel gets one", flush=True)
+    page.close()
+
+
 def photograph(page, stem: Path) -> None:
     "The page as it is, then the whole notebook."
     page.screenshot(path=f"{stem}.png", timeout=1000 * PATIENCE)
@@ -234,6 +248,7 @@ def main(out: Path, names: list[str]) -> None:
             wait_for(server, address, token, Path(tmp) / "server.log")
             with sync_playwright() as play:
                 browser = play.chromium.launch_persistent_context(f"{tmp}/browser", executable_path=BROWSER, headless=True, args=FLAGS, viewport={"width": 1280, "height": 900}, timeout=1000 * PATIENCE)
+                open_without_kernelspec(browser, address, token, Path(tmp) / "tree")
                 for name in names:
                     try:
                         visit(browser, address, token, name, Path(tmp) / "tree", out, until - time.monotonic())
