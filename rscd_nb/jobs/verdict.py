@@ -126,7 +126,7 @@ def _between_kinds(best: Trial, trials: Sequence[Trial]) -> list[str]:
     if other.time_to(target) >= rival.time_to(target):
         return []
     lead, doubt = _steady_lead(other, rival, target), 1.1 + max(rival.variation, other.variation)
-    line = f"{other.label} was {lead:.2f} times sooner than {rival.label}, there and on the way; "
+    line = f"over the later half of the way, {other.label} was {lead:.2f} times as fast as {rival.label}; "
     line += f"a model for each worker needs {SOONER}"
     return [line + (": too close to be sure." if SOONER / doubt < lead < SOONER * doubt else ".")]
 
