@@ -62,7 +62,7 @@ _PASTED = (
 
 
 _BY_MACHINES = (
-    "DDP by machines is for a script: rscd run --method ddp-machines. Of what rscd train has, DDP bf16 is the nearest."
+    "DDP by machines is for scripts (`rscd run --method ddp-machines train.py`). Here DDP bf16 is the nearest."
 )
 
 

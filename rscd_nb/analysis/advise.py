@@ -182,10 +182,10 @@ def _next(best: Arm, clocks: dict[str, Clock], times: dict[str, list[float | Non
         guessed = not (clocks[name].measured and clocks[best.name].measured)
         if name != best.name and guessed and typical(found) < (1 + ERROR) * mine:
             near = f"{label_of(name)} is so near that a predicted step may turn the answer"
-            return f"{near}. Measure both there: rscd compare for a script, rscd bench cluster for these runs."
+            return f"{near}. Measure both there with `rscd bench cluster`, or a script with `rscd compare train.py`."
     if len(best.runs) < FEWEST:
         return f"Most would be learnt from more seeds: {best.label} has {len(best.runs)}, an interval needs {FEWEST}."
-    return "Most would be learnt on the cluster itself: rscd compare for a script, rscd bench cluster for these runs."
+    return "Most would be learnt on the cluster: with `rscd bench cluster`, or `rscd compare train.py` for a script."
 
 # %% ../../nbs/analysis/76_advise.ipynb #e52e6b53
 @dataclass(frozen=True)
