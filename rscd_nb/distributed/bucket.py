@@ -11,7 +11,7 @@ import math
 from collections import defaultdict
 from collections.abc import Callable, Generator, Sequence
 from contextlib import ExitStack, contextmanager
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 
 import torch
 from torch import Tensor, nn
@@ -26,18 +26,37 @@ from .transport import Exchange, MemoryExchange, Pending
 from ..released import Renamed
 from ..torch_patches import storage_uses
 
-# %% ../../nbs/distributed/bucket.ipynb #d3089ea7
+# %% ../../nbs/distributed/bucket.ipynb #7a18277e
 def _dense_stride(p: Tensor) -> tuple[int, ...]:
     "Strides of a parameter, or of its copy if it was cut from a larger tensor and has gaps."
     return torch.empty_like(p, device="meta").stride()
 
 
+class FlatBucket:
+    "Parameters whose weights or gradients travel in one flat tensor."
+
+    def __init__(
+        self,
+        params: list[Tensor],  # of any shapes
+        starts: list[int],  # of each in the flat tensor
+    ) -> None:
+        self.params, self._starts = params, starts
+
+    def views(
+        self,
+        flat: Tensor,  # laid out as this bucket
+    ) -> list[Tensor]:  # in the order of `self.params`, with their shapes
+        "Parameters, or gradients, as views of a flat tensor."
+        places = zip(self.params, self._starts)
+        return [flat[start : start + p.numel()].as_strided(p.shape, _dense_stride(p)) for p, start in places]
+
+# %% ../../nbs/distributed/bucket.ipynb #d3089ea7
 def _is_shared(p: Tensor) -> bool:
     "Tell whether somebody else holds the memory of a parameter."
     return p.is_shared() or storage_uses(p) > storage_uses(torch.nn.Parameter(torch.empty(1)))
 
 
-class FlatParameters:
+class FlatParameters(FlatBucket):
     "Parameters side by side in one flat tensor, in whose memory they lie where they can."
 
     def __init__(
@@ -45,8 +64,9 @@ class FlatParameters:
         named: Sequence[tuple[str, Tensor]],  # parameters with their names in the model
         device: torch.device,  # of the flat tensor
     ) -> None:
-        self.names, self.params = [n for n, _ in named], [p for _, p in named]
-        self.pieces, size = lay_out(self.params)
+        self.names, params = [n for n, _ in named], [p for _, p in named]
+        self.pieces, size = lay_out(params)
+        super().__init__(params, [piece.start for piece in self.pieces])
         self.flat = torch.zeros(size, device=device)
         self._places = self.views(self.flat)
         for p, place, piece in zip(self.params, self._places, self.pieces):
@@ -54,16 +74,6 @@ class FlatParameters:
             if p.dtype == torch.float32 and p.numel() and not _is_shared(p):
                 memory = torch.from_dlpack(self.flat[piece.start : piece.start + p.numel()])
                 p.data = memory.as_strided(p.shape, place.stride())
-
-    def views(
-        self,
-        flat: Tensor,  # laid out as `self.flat`
-    ) -> list[Tensor]:  # in the order of `self.params`, with their shapes
-        "Parameters, or gradients, as views of a flat tensor."
-        return [
-            flat[piece.start : piece.start + p.numel()].as_strided(p.shape, _dense_stride(p))
-            for p, piece in zip(self.params, self.pieces)
-        ]
 
     @property
     def padding(self) -> Tensor:
@@ -308,18 +318,33 @@ def saved_exchange(
     return [list(pending.group), pending.messages] if pending else None
 
 # %% ../../nbs/distributed/bucket.ipynb #3c896924
+_Item = TypeVar("_Item")
+
+
+def split_by_size(
+    items: Sequence[_Item],  # in their order
+    size_of: Callable[[_Item], int],  # bytes
+    limit_mb: float,  # MiB
+) -> list[list[_Item]]:
+    "Divide items into runs that end once they hold `limit_mb` MiB."
+    runs: list[list[_Item]] = [[]]
+    size = 0
+    for item in items:
+        if size >= limit_mb * 2**20:
+            runs.append([])
+            size = 0
+        runs[-1].append(item)
+        size += size_of(item)
+    return runs
+
+# %% ../../nbs/distributed/bucket.ipynb #de4af44f
 def fill_buckets(
     named: Sequence[tuple[str, Tensor]],  # parameters with their names, in the order in which they are ready
     limit_mb: float,  # MiB
 ) -> list[list[tuple[str, Tensor]]]:
     "Divide parameters into runs that end once they hold `limit_mb` MiB; a short rest joins the run before."
-    runs, size = [[]], 0
-    for name, p in named:
-        if size >= limit_mb * 2**20:
-            runs, size = runs + [[]], 0
-        runs[-1].append((name, p))
-        size += p.numel() * 4
-    if len(runs) > 1 and size < limit_mb * 2**19:
+    runs = split_by_size(named, lambda pair: pair[1].numel() * 4, limit_mb)
+    if len(runs) > 1 and sum(p.numel() for _, p in runs[-1]) * 4 < limit_mb * 2**19:
         runs[-2:] = [runs[-2] + runs[-1]]
     return runs
 

@@ -27,13 +27,13 @@ from torch.utils._pytree import tree_map
 from ..config import TrainConfig
 from ..core import UserError
 from .bucket import GossipBucket, LayerBuckets, check_compression, plan_buckets
-from .collectives import consensus_distance, gather
+from .collectives import consensus_distance
 from .compression import Piece, Wire, find_wire
 from .ddp_interface import DDPInterface, take_attributes, torchs_own
 from .loop_monitor import LoopMonitor, WithoutBatches
 from .options import GossipOptions, check_ddp_arguments, check_module
 from .options import default_topology as default_topology
-from .process_group import World, keep_freed_memory
+from .process_group import World, gather, keep_freed_memory
 from .topology import Topology
 from .transport import Exchange, MemoryExchange, Pending, count_workers, equal_machines, whereabouts
 from .workers import Workers

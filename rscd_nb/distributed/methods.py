@@ -21,10 +21,10 @@ from torch.nn.parallel import DistributedDataParallel
 
 from ..core import UserError
 from .bucket import GossipBucket, fill_buckets
-from .collectives import gather
 from .compression import find_wire
 from .data_parallel import GossipDataParallel
 from .ddp_interface import TorchDDP
+from .process_group import gather
 from .transport import Machine, count_workers, swap, whereabouts
 from ..methods import LABELS
 from ..torch_patches import without_gpu

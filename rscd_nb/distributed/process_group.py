@@ -21,6 +21,7 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import cache
 from pathlib import Path
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -251,7 +252,18 @@ def note_progress() -> None:
     global _points
     _points += 1
 
+# %% ../../nbs/distributed/process_group.ipynb #1e466dcf
+def gather(
+    mine: Any,  # of this worker; it is pickled
+    group: dist.ProcessGroup | None = None,  # None: all workers
+) -> list[Any]:  # by rank
+    "What each worker has."
+    everyone: list[Any] = [None] * dist.get_world_size(group)
+    note_progress()
+    dist.all_gather_object(everyone, mine, group=group)
+    return everyone
 
+# %% ../../nbs/distributed/process_group.ipynb #b4f72fba
 @dataclass
 class _Peer:
     "What is known of a worker; times are those of the thread's own clock."

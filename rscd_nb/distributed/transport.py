@@ -20,8 +20,7 @@ from torch.profiler import record_function
 
 from ..config import TrainConfig
 from ..core import UserError
-from .collectives import gather
-from .process_group import World, message_timeout
+from .process_group import World, gather, message_timeout
 from .topology import Topology
 
 # %% ../../nbs/distributed/transport.ipynb #62df5626

@@ -20,8 +20,8 @@ from torch.optim import Optimizer
 from torch.utils._pytree import tree_map
 
 from ..core import UserError
-from .collectives import average_, gather
-from .process_group import Heartbeat, PeerSilent, World, split_timeout, why_no_message
+from .collectives import average_
+from .process_group import Heartbeat, PeerSilent, World, gather, split_timeout, why_no_message
 from .topology import Topology
 from .transport import Exchange, Machine, MachineExchange, MemoryExchange
 

@@ -33,10 +33,9 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from ..core import UserError, die_with_parent, read_json, replacing, write_atomic
-from ..distributed.collectives import gather
 from ..distributed.data_parallel import GossipDataParallel
 from ..distributed.ddp_interface import TorchDDP
-from ..distributed.process_group import PeerLost
+from ..distributed.process_group import PeerLost, gather
 from .in_place import average_in_place, gossip_in_place, overrule_script
 from .trial_recorder import TrialRecorder, measure_line
 from ..torch_patches import inherited_settings, wrap_ddp_init, wrap_destroy_process_group, wrap_start_processes

@@ -20,7 +20,7 @@ from torch.nn.functional import cross_entropy
 from ..algorithms.strategy import Parallel
 from ..config import TrainConfig
 from ..core import UserError
-from ..distributed.collectives import gather
+from ..distributed.process_group import gather
 from .checkpoint import topology_groups
 from .rejoin import who_trains
 

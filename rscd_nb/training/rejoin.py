@@ -18,8 +18,7 @@ from loguru import logger
 
 from ..algorithms.strategy import Parallel
 from ..core import UserError, read_jsonl, write_atomic, writing
-from ..distributed.collectives import gather
-from ..distributed.process_group import World, note_progress, raise_on_all_ranks
+from ..distributed.process_group import World, gather, note_progress, raise_on_all_ranks
 from ..distributed.transport import count_workers, whereabouts
 from .checkpoint import checkpoints_in, read_state, restore, topology_groups
 
