@@ -640,7 +640,7 @@ def advise_command(
     print(save_answer(answer, out or runs / "advice"))
 
 # %% ../nbs/80_cli.ipynb #59eaecc9
-BENCHES = {"loader": "loaderbench", "network": "netbench", "wires": "wirebench", "timeline": "timeline", "scaling": "scaling", "cluster": "clusterbench"}  # the module whose `command` it is
+BENCHES = {"loader": "loaderbench", "network": "netbench", "wires": "wirebench", "timeline": "timeline", "scaling": "scaling", "cluster": "clusterbench", "language": "benchmarks.language"}  # the module whose `command` it is
 
 
 class _Benches(typer.core.TyperGroup):

@@ -45,6 +45,25 @@ def look_of(
     "The look of a strategy; one from a user's file goes by its class's name."
     return LOOKS.get(strategy) or Look(own_name(strategy), OWN_COLOURS)
 
+# %% ../nbs/02_methods.ipynb #9fb8fc93
+_COLOURS = {  # the last word of a label that is here decides
+    "DDP": "#D55E00",
+    "All-Reduce": "#D55E00",
+    "by machines": "#009988",
+    "PowerSGD": "#E69F00",
+    "gossip": "#0072B2",
+    "Gossip": "#0072B2",
+    "decent-dp": "#009E73",
+    "DiLoCo": "#882255",
+}
+_OTHER = "#737373"
+
+
+def colour_of_label(label: str) -> str:
+    "The colour of the method that a label names last."
+    named = {label.rfind(word): colour for word, colour in _COLOURS.items() if word in label}
+    return named[max(named)] if named else _OTHER
+
 # %% ../nbs/02_methods.ipynb #8b8b318d
 def colours_of(
     strategies: dict[str, str],  # of the methods of a plot, by the method's name in words

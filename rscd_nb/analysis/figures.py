@@ -19,28 +19,9 @@ from .runs import Run
 from .words import plain
 from ..data.lettering import drawn
 from ..data.partition import shortened
-from ..methods import in_words, label_ends, spread_out
+from ..methods import colour_of_label, in_words, label_ends, spread_out
 
 # %% ../../nbs/analysis/72_figures.ipynb #2ef6d90a
-_COLOURS = {  # the last word of a label that is here decides
-    "DDP": "#D55E00",
-    "All-Reduce": "#D55E00",
-    "by machines": "#009988",
-    "PowerSGD": "#E69F00",
-    "gossip": "#0072B2",
-    "Gossip": "#0072B2",
-    "decent-dp": "#009E73",
-    "DiLoCo": "#882255",
-}
-_OTHER = "#737373"
-
-
-def _colour(label: str) -> str:
-    "The colour of the method that a label names last."
-    named = {label.rfind(word): colour for word, colour in _COLOURS.items() if word in label}
-    return named[max(named)] if named else _OTHER
-
-
 def draw_gains(
     rows: pd.DataFrame,  # of `outcomes`, with a column `label`
     reference: str = "DDP",  # as the reader calls All-Reduce
@@ -48,7 +29,7 @@ def draw_gains(
     "Points of top-1 above the reference: a dot for each seed, and the mean with its 95 % interval."
     fig, ax = plt.subplots(figsize=(8, 1.1 + 0.34 * len(rows)), layout="constrained")
     for y, row in enumerate(rows.to_dict("records")):
-        colour = _colour(row["label"])
+        colour = colour_of_label(row["label"])
         ax.plot(row["gains"], [y] * len(row["gains"]), ls="none", marker="o", ms=3, color=colour, alpha=0.4)
         margin = 0.0 if math.isnan(row["margin"]) else row["margin"]
         ax.errorbar(row["gain"], y, xerr=margin, fmt="D", ms=5, capsize=3, color=colour)
@@ -67,7 +48,7 @@ def draw_step_times(
     ends = []
     for label, group in rows.groupby("label", sort=False):
         group = group.sort_values("sending")
-        colour = _colour(str(label))
+        colour = colour_of_label(str(label))
         ax.plot(group["sending"], group["ratio"], marker="o", ms=5, lw=1.5, color=colour)
         ends.append((group["sending"].iloc[-1], group["ratio"].iloc[-1], str(label), colour))
     ax.set(ylabel="a step, computing = 1", xscale="log", yscale="log")
@@ -96,7 +77,7 @@ def draw_trade_off(
     spread = np.ptp(rows["top1"])
     heights = spread_out([*rows["top1"]], gap=0.08 * spread)
     for label, seconds, top1, height in zip(rows["label"], rows["seconds"], rows["top1"], heights, strict=True):
-        ax.plot(seconds, top1, marker="o", ms=7, color=_colour(label))
+        ax.plot(seconds, top1, marker="o", ms=7, color=colour_of_label(label))
         ax.annotate(label, (1.06 * seconds, height), fontsize=9, va="center")
     ax.set(xscale="log", xlabel="seconds of training, logarithmic", ylabel="top-1 at the end (%)")
     ax.set(xlim=(0.8 * rows["seconds"].min(), 2.5 * rows["seconds"].max()))  # room for the last name
@@ -140,7 +121,7 @@ def draw_curves(
         for k, (method, mine) in enumerate(rows.groupby("method", sort=False)):
             curve = mine.groupby("epoch")[[column, "top1"]].mean()
             dashes = ("-", "--", ":", "-.")[k % 4]
-            ax.plot(curve[column], curve["top1"], dashes, color=_colour(str(method)), marker="o", ms=3, label=method)
+            ax.plot(curve[column], curve["top1"], dashes, color=colour_of_label(str(method)), marker="o", ms=3, label=method)
         ax.set(xlabel=title)
         ax.grid(alpha=0.3)
     np.atleast_1d(axes)[0].set_ylabel("validation top-1 (%)")
@@ -162,7 +143,7 @@ def draw_race(
     fig, ax = plt.subplots(figsize=(8, 4), layout="constrained")
     for label, words in reached.items():
         curve = rows[rows["label"] == label].groupby("seconds")["top1"].agg(["min", "mean", "max"])
-        colour, is_variant = _colour(label), "larger batch" in label
+        colour, is_variant = colour_of_label(label), "larger batch" in label
         ax.fill_between(curve.index, curve["min"], curve["max"], color=colour, alpha=0.2, lw=0)
         ax.plot(curve["mean"], "--" if is_variant else "-", color=colour, marker="o", ms=3, label=f"{label}: {words}")
     ax.axhline(target, color="0.4", lw=1, ls=":")

@@ -126,6 +126,8 @@ def _between_kinds(best: Trial, trials: Sequence[Trial]) -> list[str]:
     if other.time_to(target) >= rival.time_to(target):
         return []
     lead, doubt = _steady_lead(other, rival, target), 1.1 + max(rival.variation, other.variation)
+    if lead < 1:
+        return [f"{other.label} was at that loss sooner, but not for most of the way there."]
     line = f"over the later half of the way, {other.label} was {lead:.2f} times as fast as {rival.label}; "
     line += f"a model for each worker needs {SOONER}"
     return [line + (": too close to be sure." if SOONER / doubt < lead < SOONER * doubt else ".")]
@@ -154,11 +156,11 @@ def _doubts(best: Trial, others: Sequence[Trial]) -> list[str]:
     if alike := [trial for trial in others if trial.has_one_model == best.has_one_model]:
         second = min(alike, key=lambda trial: best.lead_over(trial, best.kept[-1]))
         lead, variation = best.lead_over(second, best.kept[-1]), max(best.variation, second.variation)
-        how = "has a clear lead over" if lead > 1.1 + variation else "is too close to be sure against"
-        lines.append(
-            f"{best.label} {how} {second.label}, which took {lead:.2f} times as long to the same losses; "
-            f"step times varied by {100 * variation:.0f} %."
-        )
+        if lead > 1.1 + variation:
+            line = f"{best.label} has a clear lead over {second.label}, which took {lead:.2f} times as long"
+        else:
+            line = f"{best.label} and {second.label} are too close to be sure: {abs(100 * (lead - 1)):.0f} % apart"
+        lines.append(f"{line} on the way to the same losses; step times varied by {100 * variation:.0f} %.")
     if best.curve[-1] >= best.curve[: len(best.curve) // 4].mean():
         lines.append("the loss did not fall, so it tells little here: go by the time of a step.")
     if any(not math.isclose(trial.losses[0], best.losses[0], rel_tol=0.2) for trial in others):
