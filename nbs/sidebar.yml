@@ -149,6 +149,7 @@ website:
           - benchmarks/67_cost.ipynb
           - benchmarks/68_scaling.ipynb
           - benchmarks/69_clusters.ipynb
+          - benchmarks/language.ipynb
       - section: Analysis
         contents:
           - analysis/69_statistics.ipynb

@@ -121,7 +121,9 @@ def draw_curves(
         for k, (method, mine) in enumerate(rows.groupby("method", sort=False)):
             curve = mine.groupby("epoch")[[column, "top1"]].mean()
             dashes = ("-", "--", ":", "-.")[k % 4]
-            ax.plot(curve[column], curve["top1"], dashes, color=colour_of_label(str(method)), marker="o", ms=3, label=method)
+            ax.plot(
+                curve[column], curve["top1"], dashes, color=colour_of_label(str(method)), marker="o", ms=3, label=method
+            )
         ax.set(xlabel=title)
         ax.grid(alpha=0.3)
     np.atleast_1d(axes)[0].set_ylabel("validation top-1 (%)")

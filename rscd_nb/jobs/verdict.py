@@ -112,17 +112,18 @@ def choose(trials: Sequence[Trial]) -> tuple[Trial, float]:
     if not with_one:
         return _first_of([trial for trial in trials if not trial.is_too_short] or trials)
     best, target = _first_of(with_one)
-    sooner = [trial for trial in with_many if is_worth_own_models(_steady_lead(trial, best, target))]
-    return (_first_of(sooner)[0] if sooner else best), target
+    if any(is_worth_own_models(_steady_lead(trial, best, target)) for trial in with_many):
+        best = _first_of(with_many)[0]  # these get further, and are compared where they end
+    return best, target
 
 
-def _between_kinds(best: Trial, trials: Sequence[Trial]) -> list[str]:
+def _between_kinds(trials: Sequence[Trial]) -> list[str]:
     "Why the choice is of its kind, and how sure that is."
     with_one, with_many = _kinds(trials)
     if not with_one or not with_many:
         return []
     rival, target = _first_of(with_one)
-    other = max(with_many, key=lambda trial: _steady_lead(trial, rival, target)) if best is rival else best
+    other = max(with_many, key=lambda trial: _steady_lead(trial, rival, target))
     if other.time_to(target) >= rival.time_to(target):
         return []
     lead, doubt = _steady_lead(other, rival, target), 1.1 + max(rival.variation, other.variation)
@@ -138,12 +139,12 @@ def advice(trials: Sequence[Trial]) -> list[str]:
     best, target = choose(trials)
     reason = f"take {best.label}: it was at a loss of {target:.3g} after {_seconds(best.time_to(target))}"
     lines = [reason + (", and all workers keep one model." if best.has_one_model else ".")]
-    lines += _between_kinds(best, trials)
+    lines += _between_kinds(trials)
     judged = [trial for trial in trials if trial is not best and not trial.is_too_short]
     if not best.has_one_model:
         first = min([best, *judged], key=lambda trial: trial.time_to(target))
         if first is not best:
-            lines.append(f"{first.label} was there sooner, but {best.label} kept its lead or came to a lower loss.")
+            lines.append(f"{first.label} was there sooner, but {best.label} was first at a lower loss.")
         lines.append("the script will save one worker's model; rscd run --save-mean FILE saves the mean of all.")
     if short := [trial.label for trial in trials if trial.is_too_short]:
         lines.append(f"too few exchanges to judge {' and '.join(short)}: give a longer --for.")
@@ -186,7 +187,7 @@ def table_of(
             "one model": "yes" if trial.has_one_model else "no",
             "s a step": f"{trial.seconds:.3g}",
             "waiting": f"{100 * max(0, 1 - computing / trial.seconds):.0f} %",
-            "MB on the cable" if has_cable else "MB a worker": f"{trial.sent / 1e6:.3g}",
+            f"MB a step ({'cable' if has_cable else 'worker'})": f"{trial.sent / 1e6:.3g}",
             "steps": len(trial.times),
             "last loss": f"{trial.curve[-1]:.3g}",
             f"time to loss {target:.3g}": _seconds(trial.time_to(target)).replace("never", "-"),
