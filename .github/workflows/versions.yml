@@ -30,7 +30,8 @@ jobs:
       - name: the distributed notebooks
         run: |
           export PATH="$PWD/.venv/bin:$PATH"
-          for path in nbs/07_torch_patches.ipynb nbs/distributed nbs/algorithms nbs/jobs/5[67]_*.ipynb nbs/8[23]_*.ipynb; do
+          # A process for each notebook: some replace functions of torch, or change the environment.
+          for path in nbs/07_torch_patches.ipynb nbs/{distributed,algorithms}/*.ipynb nbs/jobs/5[67]_*.ipynb nbs/8[23]_*.ipynb; do
             nbdev_test --path "$path" --flags slow --n_workers 0 || failed=1
           done
           exit "${failed:-0}"
