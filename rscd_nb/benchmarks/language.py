@@ -225,7 +225,7 @@ def draw_losses(
         axes.fill_between(loss.index, loss["min"], loss["max"], color=colour, alpha=0.2, lw=0)
         axes.plot(loss["mean"], style, color=colour, marker="o", ms=3, label=label)
     axes.set(xlabel="seconds of training", ylabel="validation loss (nats a character)", xlim=(0, None))
-    axes.legend(fontsize=9)
+    axes.legend(fontsize=9, loc="lower left")
     axes.grid(alpha=0.3)
     return figure
 
@@ -245,7 +245,7 @@ def command(
     setting = (parse_rate(rate), parse_seconds(latency), seconds, seeds, blocks)
     check_folder(out)
     with going_on(out, "language", setting) as folder:
-        announce(30 * blocks + 4.5 * (seeds + 4) * seconds)
+        announce(60 * blocks + 5 * (seeds + 4) * seconds)
         record = _bench_language(*setting, kept=folder / "turns.jsonl")
         table = final_losses(record).to_markdown(index=False, floatfmt=".4g")
         saved = save_bench(record, draw_losses(record), out / "language.json", table)
