@@ -117,6 +117,7 @@ website:
           - jobs/50_cluster.ipynb
           - jobs/51_processes.ipynb
           - jobs/51_stopped.ipynb
+          - jobs/outcome.ipynb
           - jobs/52_launch.ipynb
           - jobs/53_netlab.ipynb
           - jobs/54_slurmlab.ipynb

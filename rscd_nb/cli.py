@@ -721,7 +721,7 @@ def environment():
 def main() -> None:
     """The `rscd` program. It ends with 0, 1 (a run failed), 2 (a mistake to mend), 75 (stopped as asked; the same command goes on) or 76 (a worker died, and no restart helped)."""
     os.environ["MPLBACKEND"] = "agg"  # pictures go to files; an IDE's backend may not be there
-    from rscd_nb.jobs.launch import RunFailed, WorkerDied
+    from rscd_nb.jobs.outcome import RunFailed, exit_code
 
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, TextIOWrapper):
@@ -731,18 +731,12 @@ def main() -> None:
     logger.add(Unfailing(sys.stderr), format="{message}", level="INFO", filter=is_news)
     try:
         app(prog_name="rscd")
-    except UserError as e:
-        code = _complain(e, 2)
+    except (UserError, RunFailed, Stopped) as e:
+        code = _complain(e, exit_code(e))
     except OSError as e:
         if not e.filename:
             raise
         code = _complain(UserError(f"cannot use {e.filename}: {e.strerror}; see to it, or name another path."), 2)
-    except WorkerDied as e:
-        code = _complain(e, 76)
-    except RunFailed as e:
-        code = _complain(e, 1)
-    except Stopped as e:
-        code = _complain(e, 75)
     finally:
         be_deaf()
         _drop_unwritable()

@@ -15,32 +15,21 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Protocol
 
+from loguru import logger
+
 from ..core import Stopped, UserError
 from .cluster import Cluster
-from .launch import Interrupted, StoppedElsewhere, WorkerDied, environment_with
+from .launch import environment_with
 from .meet import Errand, fewest_and_most
+from .outcome import How, Interrupted, Outcome, RunFailed
 from .status_line import StatusLine, pace_here
-from ..training.pace import notes
+from ..training.pace import forget_notes, notes
 
 # %% ../../nbs/jobs/attempt.ipynb #6cb26193
-@dataclass
-class End:
-    "How this machine's part in an attempt has ended."
-
-    how: str  # finished; left: as its user asked; paused: for the others' sake; died: workers were lost; failed
-    result: Any = None
-    error: BaseException | None = None
-
-    @property
-    def said(self) -> str:
-        "A user's mistake, for the others; longer errors are to be read where they happened."
-        return str(self.error).removeprefix(f"{platform.node()}: ") if isinstance(self.error, UserError) else ""
-
-
 class Group(Protocol):
     "The machines that train together, as one of them sees them."
 
@@ -51,7 +40,7 @@ class Group(Protocol):
     def tell_ready(self) -> None: ...  # to start workers
     def hear(self, seconds: float) -> str: ...  # what is to become of workers: nothing, "save" or "end"
     def tell_pace(self, pace: dict[str, Any]) -> str: ...  # of this machine, see `pace_here`; a line about all
-    def settle(self, end: End) -> str: ...  # why all is over; empty: all have finished, or another attempt follows
+    def settle(self, own: Outcome) -> Outcome: ...  # waits for the others, see `conclude`
     def leave(self) -> None: ...  # as its user asked
 
 
@@ -63,22 +52,36 @@ def place_of(told: dict[str, Any], errand: Errand, host: str) -> Cluster:
     return replace(place, workers=workers, varies=least < most)
 
 
-def how_ended(
-    error: BaseException,
-    order: str,  # of the machine where all meet: nothing, "save" or "end"
-    was_asked: bool,  # whether this machine's own user wants to stop
-) -> str:
-    "How a part has ended, see `End`."
-    if was_asked:
-        return "left"
-    if isinstance(error, StoppedElsewhere) or (order and isinstance(error, Exception)):
-        return "paused"
-    if isinstance(error, (Interrupted, Stopped)) or not isinstance(error, Exception):
-        return "left"
-    return "died" if isinstance(error, WorkerDied) else "failed"
+def mistake_in(own: Outcome) -> str:
+    "A user's mistake, for the others; longer errors are to be read where they happened."
+    return str(own.error).removeprefix(f"{platform.node()}: ") if isinstance(own.error, UserError) else ""
+
+
+def error_for(how: How, why: str) -> RunFailed:
+    "The error of a verdict that all is over."
+    return Interrupted(why) if how == "stopped" else RunFailed(why)
+
+
+def conclude(
+    own: Outcome,  # of this machine's workers
+    how: How,  # the verdict
+    why: str,  # all is over; empty: all have finished, or another attempt follows
+) -> Outcome:
+    "What follows for this machine from the verdict on all."
+    if own.how == "finished":
+        if why:
+            logger.warning(why)
+        return own
+    if not why:
+        return own if own.how == "retry" else Outcome("retry")
+    if isinstance(own.error, Stopped) or (own.how == "failed" and how != "stopped"):  # it says more than the verdict
+        return own
+    if own.how == how == "retry":  # and no restart is left
+        why = f"{why}: {own.error}"
+    return Outcome.of(error_for(how, why))
 
 # %% ../../nbs/jobs/attempt.ipynb #56d62207
-_STOPS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1)
+_STOPS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGQUIT)
 
 
 class Signals:
@@ -167,15 +170,18 @@ _NETWORK = ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME")  # which the next attemp
 def take_part(
     run: Callable[[Cluster], Any],  # what each machine does
     group: Group,
-    cluster: Cluster,  # the machines of this attempt
-) -> End:
-    "Do this machine's part in an attempt."
+) -> Outcome:  # raises what `run` raises when this machine's own user stops it
+    "Wait for the next attempt, and do this machine's part in it."
+    cluster = group.begin()
+    forget_notes()
     with Signals() as signals, environment_with(**{name: os.environ.get(name, "") for name in _NETWORK}):
         watch = _Watch(group, signals)
         try:
             with watch:
                 if cluster.nodes > 1:
                     cluster.prepare()
-                return End("finished", run(replace(cluster, ready=watch.wait)))
-        except BaseException as e:
-            return End(how_ended(e, watch.order, signals.ask_to_stop()), error=e)
+                return Outcome("finished", result=run(replace(cluster, ready=watch.wait)))
+        except Exception as e:
+            if signals.ask_to_stop():
+                raise
+            return Outcome("stopped", e) if watch.order else Outcome.of(e)  # after an order, any error is its effect

@@ -14,12 +14,12 @@ from typing import Any
 from loguru import logger
 
 from ..core import UserError
-from .attempt import End, place_of
+from .attempt import conclude, error_for, mistake_in, place_of
 from .cluster import Cluster
 from .connection import Connection, arrive, is_own_address, owner_of, place_name
-from .launch import RunFailed
 from .meet import Errand
 from .network_check import Listener, address_for_workers, try_connection
+from .outcome import How, Outcome
 
 # %% ../../nbs/jobs/guest.ipynb #73aa486b
 _GREETING = 8.0  # seconds in which the machine where all meet answers
@@ -42,6 +42,7 @@ class Guest:
         self.connection: Connection | None = None
         self.told: dict[str, Any] = {}  # the place in the next attempt
         self.over: str | None = None  # why there is none; empty: all have finished
+        self.how: How = "retry"  # the verdict that comes with that
         self.is_open, self.order = threading.Event(), ""
         self._trials: Listener | None = None
         self._said: set[str] = set()
@@ -63,7 +64,8 @@ class Guest:
                 self._arrive()
             self._wait()
             if self.over is not None:
-                raise RunFailed(self.over or f"the training at {self.name} has finished without this machine")
+                why = self.over or f"the training at {self.name} has finished without this machine"
+                raise error_for(self.how, why)
             if not self.told:
                 time.sleep(0.5)
         assert self.errand and self.connection
@@ -150,6 +152,7 @@ class Guest:
         "Note what the machine where all meet has decided."
         self.told, self.over = message.get("begin", self.told), message.get("over", self.over)
         self.order, self._line = message.get("order", self.order), message.get("line", self._line)
+        self.how = message.get("how", self.how)
         if "go" in message:
             self.is_open.set()
 
@@ -173,17 +176,17 @@ class Guest:
             self.connection.send(pace=pace)
         return self._line
 
-    def settle(self, end: End) -> str:
-        "Tell how this machine's part has ended; why all is over."
+    def settle(self, own: Outcome) -> Outcome:
+        "Tell how this machine's part has ended, and hear what follows."
         if self.connection:
-            self.connection.send(part=end.how, said=end.said)
+            self.connection.send(part=own.how, said=mistake_in(own))
         self._wait()
-        if self.order == "end" and end.how != "finished":
-            end.how = "paused"  # whatever became of its workers
-        if self.over is None and not self.told and end.how != "finished":
+        if self.order == "end" and own.how != "finished":
+            own = Outcome("stopped", own.error)  # whatever became of its workers
+        if self.over is None and not self.told and own.how != "finished":
             self._said.clear()
             logger.warning(f"the connection to {self.name} has ended; this machine goes there again by itself")
-        return self.over or ""
+        return conclude(own, self.how, self.over or "")
 
     def leave(self) -> None:
         "Stop, as this machine's user wants."

@@ -19,11 +19,12 @@ from typing import Any
 from loguru import logger
 
 from ..core import UserError
-from .attempt import End, place_of
+from .attempt import conclude, mistake_in, place_of
 from .cluster import Cluster, interface_addresses
 from .connection import Connection, place_name
 from .meet import Errand, difference, fewest_and_most, listed, refusal
 from .network_check import Listener, NetworkCheck, address_for_workers, try_connection
+from .outcome import How, Outcome
 from .slurmlab import free_ports
 from .status_line import pace_in_words
 
@@ -174,7 +175,7 @@ class Host:
     ) -> None:
         self.door, self.restarts, self.deaths = door, restarts, 0
         self.timeout, self.may_restart = timeout, may_restart
-        self.parts: dict[Connection, str] = {}  # of those in this attempt: "", ready, or as in `End`, or lost
+        self.parts: dict[Connection, str] = {}  # of those in this attempt: "", ready, an outcome, left or lost
         self.names: dict[Connection, str] = {}  # likewise
         self.said: dict[str, str] = {}  # the mistakes that ended parts, by machine
         self.is_open, self.is_ready, self.order = threading.Event(), False, ""
@@ -308,7 +309,7 @@ class Host:
         if self.is_ready and not self.is_open.is_set() and parts <= {"ready"}:
             self._tell(go=True)
             self.is_open.set()
-        if parts & {"failed", "died"}:
+        if parts & {"failed", "retry"}:
             self.failed = self.failed or time.monotonic()
         if parts & {"left", "lost"} or (self.failed and time.monotonic() > self.failed + _PATIENCE):
             self._give_order("end")
@@ -364,10 +365,10 @@ class Host:
 
     # when this machine's part has ended
 
-    def settle(self, end: End) -> str:
-        "Wait for the others to end; why all is over."
+    def settle(self, own: Outcome) -> Outcome:
+        "Wait for the others to end, and decide what follows."
         began = time.monotonic()
-        patience = {"finished": float("inf"), "paused": 60.0}.get(end.how, _PATIENCE)
+        patience = {"finished": float("inf"), "stopped": 60.0}.get(own.how, _PATIENCE)
         while running := [guest for guest, part in self.parts.items() if part in _RUNS]:
             self._listen(0.5)
             if {"lost", "left"} & {*self.parts.values()} or time.monotonic() > began + patience:
@@ -375,33 +376,34 @@ class Host:
             if time.monotonic() > began + patience + 60:  # it hangs
                 for guest in running:
                     self._note_part(guest, "lost")
-        self.said[self.door.errand.name] = end.said
-        why = self._verdict(end)
-        if why or end.how == "finished":
-            self.door.close(over=why)
-        return why
+        self.said[self.door.errand.name] = mistake_in(own)
+        how, why = self._verdict(own)
+        if why or how == "finished":
+            self.door.close(over=why, how=how)
+        return conclude(own, how, why)
 
-    def _verdict(self, end: End) -> str:
-        "Why all is over; empty if all have finished, or go on."
-        ends = [(self.door.errand.name, end.how), *((self.names[guest], part) for guest, part in self.parts.items())]
+    def _verdict(self, own: Outcome) -> tuple[How, str]:  # as `conclude` takes it
+        "The outcome of all machines, and why all is over."
+        ends = [(self.door.errand.name, own.how), *((self.names[guest], part) for guest, part in self.parts.items())]
         who = {how: [name for name, one in ends if one == how] for _, how in ends}
         if "finished" in who:
-            return _finished_alone(who)
+            return "finished", _finished_alone(who)
         if "lost" in who or ("left" in who and self.door.least < self.door.most):
-            return ""
+            return "retry", ""
         if "left" in who:
-            end.how = "paused"  # whatever became of its workers
-            return f"{listed(who['left'])} was stopped by its user, and so all have; the same lines go on"
+            return "stopped", f"{listed(who['left'])} was stopped by its user, and so all have; the same lines go on"
         if "failed" in who:
             name = who["failed"][0]
-            return f"{name}: {self.said[name]}" if self.said.get(name) else f"{name} failed; see there what it says"
-        self.deaths = self.deaths + 1 if "died" in who else 0
+            said = self.said.get(name)
+            return "failed", f"{name}: {said}" if said else f"{name} failed; see there what it says"
+        self.deaths = self.deaths + 1 if "retry" in who else 0
         times = f" {self.deaths} times in a row" if self.deaths > 1 else ""
-        return f"workers died{times}" if self.deaths > self.restarts else ""
+        return "retry", f"workers died{times}" if self.deaths > self.restarts else ""
 
     def leave(self) -> None:
         "Stop, as this machine's user wants; without it there is no training."
-        self.door.close(over=f"{self.door.errand.name}, where all meet, was stopped by its user", order="end")
+        why = f"{self.door.errand.name}, where all meet, was stopped by its user"
+        self.door.close(over=why, how="stopped", order="end")
 
 
 def _finished_alone(

@@ -23,7 +23,8 @@ from ..core import UserError, check_folder
 from ..distributed.methods import METHODS, find_method
 from ..distributed.process_group import CLOSED
 from .cluster import Cluster
-from .launch import Interrupted, RunFailed, WorkerDied, environment_with, how_it_ended, run_agent
+from .launch import environment_with, error_in, how_it_ended, run_agent
+from .outcome import Interrupted, RunFailed, WorkerDied
 from .processes import threads_each
 from .script import Plan, command_of
 
@@ -110,19 +111,12 @@ def measure_script(
         return [json.loads(path.read_text()) for path in Path(notes).glob("*.json")]
 
 # %% ../../nbs/jobs/58_run.ipynb #bc373a8a
-def _lost_peer(said: Any) -> str:  # empty: the worker failed by itself
-    "The sentence of a worker that lost the connection to another, from torchrun's note."
-    kind, _, sentence = said["message"].partition(": ") if isinstance(said, dict) else ("", "", "")
-    return sentence if kind == "PeerLost" else ""
-
-
 def _start(plan: Plan, script: Sequence[str], nproc: int, cluster: Cluster | None) -> None:
     "Run a script to its end; raises UserError or RunFailed."
-    from torch.distributed.elastic.multiprocessing.api import SignalException
     from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
 
     program, *words = command_of(plan, script)
-    lost, kind, error = "", RunFailed, ""
+    kind, error = RunFailed, ""
     try:
         if plan.starts_workers:
             code, who = subprocess.run([program, *words]).returncode, "the script"
@@ -131,20 +125,17 @@ def _start(plan: Plan, script: Sequence[str], nproc: int, cluster: Cluster | Non
             return
     except ChildFailedError as e:
         rank, failure = e.get_first_failure()
-        code, who, lost = failure.exitcode, f"worker {rank}", _lost_peer(failure.message)
-        error = str(failure.message["message"]).partition("\n")[0] if isinstance(failure.message, dict) else ""
+        code, who, error = failure.exitcode, f"worker {rank}", error_in(failure.message)
         kind = WorkerDied if cluster and CLOSED.search(str(failure.message)) else RunFailed  # another machine has ended
-    except SignalException as e:
-        raise Interrupted(f"stopped by {e.sigval.name}") from None
     except KeyboardInterrupt:
         raise Interrupted("stopped by SIGINT") from None
     if code:
         mistake = Path(plan.notes, "mistake.txt")
         if mistake.exists():
             raise UserError(mistake.read_text())
-        if lost:
-            raise (WorkerDied if cluster else UserError)(lost)
-        said = f" ({error[:200]})" * bool(error) + f"; see {plan.trial}/output.log"
+        if error.startswith("PeerLost: "):  # the connection to another worker
+            raise (WorkerDied if cluster else UserError)(error.removeprefix("PeerLost: "))
+        said = (f" ({error.splitlines()[0][:200]})" if error else "") + f"; see {plan.trial}/output.log"
         raise kind(f"{who} {how_it_ended(code)}{said if plan.trial else '; what it said is above'}")
 
 

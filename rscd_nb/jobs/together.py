@@ -8,19 +8,19 @@ __all__ = ['Result', 'together']
 # %% ../../nbs/jobs/57_together.ipynb #c39a50c3
 import tempfile
 from collections.abc import Callable
+from functools import partial
 from typing import TypeVar
 
-from loguru import logger
-
-from ..core import Stopped, UserError
+from ..core import UserError
 from .attempt import Group, take_part
 from .cluster import Cluster, check_interfaces
 from .connection import addresses_of, is_own_address, listen, parse_place
 from .guest import Guest
 from .host import Check, Door, Host
-from .launch import RunFailed, environment_with
+from .launch import environment_with
 from .meet import Errand, fewest_and_most
-from ..training.pace import forget_notes, may_restart
+from .outcome import run_attempts
+from ..training.pace import may_restart
 
 Result = TypeVar("Result")
 
@@ -47,28 +47,6 @@ def _enter(
     return guest
 
 
-def _go_on(run: Callable[[Cluster], Result], group: Group) -> Result:  # raises what `run` raises, and RunFailed
-    "Take part in one attempt after another."
-    while True:
-        cluster = group.begin()
-        forget_notes()
-        end = take_part(run, group, cluster)
-        if end.how == "left":
-            assert end.error
-            raise end.error
-        why = group.settle(end)
-        if end.how == "finished":
-            if why:
-                logger.warning(why)
-            return end.result
-        if why:
-            if end.error and (end.how == "failed" or isinstance(end.error, Stopped)):
-                raise end.error
-            raise RunFailed(f"{why}: {end.error}" if end.how == "died" and why.startswith("workers died") else why)
-        if end.how == "died":
-            logger.warning(str(end.error))
-
-
 def together(
     run: Callable[[Cluster | None], Result],  # what each machine does; called again when others have come or gone
     machines: str | None,  # how many, as on the command line: 2, or 1:4; None: this machine alone
@@ -91,7 +69,7 @@ def together(
         with environment_with(RSCD_PACE=folder, **elastic):
             group = _enter(place, errand, check, restarts, timeout, resumes)
             try:
-                return _go_on(run, group)
+                return run_attempts(partial(take_part, run, group), group.settle)
             except BaseException:
                 group.leave()
                 raise

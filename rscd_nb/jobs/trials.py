@@ -233,8 +233,6 @@ class Comparison:
         except (Interrupted, Stopped):
             raise
         except (UserError, RunFailed) as e:
-            if "stopped by its user" in str(e):  # Ctrl-C on another machine
-                raise Stopped(str(e)) from None
             self.remarks.append(f"{label} failed: {e}")
             return None
 
