@@ -51,4 +51,4 @@ bench: .venv/installed  ## images per second of each data loader
 	$(RSCD) bench loader data/synthetic
 
 clean:  ## remove what the targets above made, except your runs
-	rm -rf .venv data/synthetic data/quickstart data/tutorial data/tutorial_shapes data/tutorial_shapes.png data/tutorial_shapes.toml _docs _proc
+	rm -rf .venv data/synthetic data/quickstart data/tutorial data/tutorial_shapes data/tutorial_shapes.png data/tutorial_shapes.toml _docs _proc .pytest_cache

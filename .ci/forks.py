@@ -1,0 +1,104 @@
+"""A test runs in a fork of a process that has imported torch and its relatives, which takes seconds of a core."""
+
+import atexit
+import compileall
+import os
+import re
+import runpy
+import signal
+import sys
+import traceback
+import unittest
+from contextlib import redirect_stderr, redirect_stdout, suppress
+from functools import cache
+from pathlib import Path
+from typing import NoReturn
+
+from rscd_nb.core import die_with_parent, prctl
+
+ROOT = Path(__file__).resolve().parent.parent
+
+
+@cache
+def preload() -> None:
+    """Import what most notebooks import; nothing that computes or looks at a GPU."""
+    compileall.compile_dir(ROOT / "rscd_nb", quiet=1)  # with PYTHONDONTWRITEBYTECODE every interpreter would do so anew
+    with redirect_stdout(sys.__stdout__), redirect_stderr(sys.__stderr__):  # loggers keep the streams that they find
+        import nbdev.test, numba, pandas, seaborn  # noqa: E401, F401, I001
+
+        from rscd_nb.jobs import processes
+
+        processes._import_all()
+
+
+def _run_here(path: str, slow: bool) -> None:
+    """Run a notebook by `nbdev_test`, a module of tests, or a program."""
+    if re.search(r"rscd_nb\.\w+\.(launch|net|report)", Path(path).read_text()):
+        from rscd_nb.jobs.processes import start_forkserver
+
+        start_forkserver(clean=True)  # a fork of this process, before it starts threads: it need not import
+    sys.argv = [path]
+    if path.endswith(".ipynb"):
+        from nbdev.test import nbdev_test
+
+        nbdev_test.__wrapped__(path=path, flags="slow slurm" if slow else "", n_workers=0)
+    elif path.startswith("tests/"):
+        tests = unittest.defaultTestLoader.discover(str(Path(path).parent), Path(path).name)
+        if not tests.countTestCases():
+            sys.exit(f"{path} has no test; write them as methods of a unittest.TestCase.")
+        sys.exit(not unittest.TextTestRunner().run(tests).wasSuccessful())
+    else:
+        runpy.run_path(path, run_name="__main__")
+
+
+def _become(name: str, command: list[str] | str, slow: bool) -> NoReturn:
+    """Be a test, in a new session, so that all its processes can be ended together."""
+    code: int | str | None = 1
+    try:
+        os.setsid()
+        die_with_parent()
+        for number in (signal.SIGTERM, signal.SIGALRM):
+            signal.signal(number, signal.SIG_DFL)
+        for variable in [variable for variable in os.environ if variable.startswith("PYTEST_")]:
+            del os.environ[variable]  # libraries behave otherwise where they see one
+        Path("/proc/self/comm").write_text(Path(name).name[:15])  # as ps and top show it
+        os.chdir(ROOT)
+        os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
+        os.dup2(1, 2)  # pytest captures it
+        assert sys.__stdin__ and sys.__stdout__ and sys.__stderr__
+        sys.stdin, sys.stdout, sys.stderr = sys.__stdin__, sys.__stdout__, sys.__stderr__
+        if isinstance(command, list):
+            os.execvp(command[0], command)
+        _run_here(command, slow)
+        code = 0
+    except SystemExit as e:
+        code = e.code
+        if isinstance(code, str):
+            print(code, file=sys.stderr)
+    except BaseException:
+        traceback.print_exc()
+    finally:
+        try:
+            atexit._run_exitfuncs()
+            sys.stdout.flush()
+            sys.stderr.flush()
+        finally:  # never back into pytest
+            os._exit(code if isinstance(code, int) else int(code is not None))
+
+
+def run(name: str, command: list[str] | str, slow: bool = False) -> tuple[int, float]:
+    """Run a command or a file, and end what it leaves behind; its exit code, and its seconds of processors."""
+    prctl(36, 1)  # PR_SET_CHILD_SUBREAPER: what it leaves behind becomes this process's children
+    before = os.times()
+    sys.stdout.flush()
+    if not (pid := os.fork()):
+        _become(name, command, slow)
+    try:
+        code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+    finally:  # also after Ctrl-C, and at the time limit
+        with suppress(ProcessLookupError, ChildProcessError):
+            os.killpg(pid, signal.SIGKILL)
+            while True:
+                os.waitpid(-pid, 0)
+    after = os.times()
+    return code, after.children_user + after.children_system - before.children_user - before.children_system
