@@ -1,9 +1,9 @@
 """Gives pytest the tests of .ci/suite.py. None is imported here: each runs in a fork, by .ci/forks.py."""
 
 import os
-import re
 import signal
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +12,7 @@ os.environ["OMP_NUM_THREADS"] = "1"
 
 import debian
 import forks
+import psutil
 import pytest
 import suite
 
@@ -79,10 +80,16 @@ def pytest_configure() -> None:
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # of a cancelled job: the tests end, too
 
 
+def pytest_keyboard_interrupt() -> None:
+    """Have xdist's workers end their tests; left alone, they are killed before they can."""
+    for worker in psutil.Process().children():
+        with suppress(psutil.Error):
+            worker.terminate()
+
+
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
     """One more than cores, for many tests wait for processes; fewer where memory is short, or few tests are named."""
-    available = re.search(r"MemAvailable:\s+(\d+)", Path("/proc/meminfo").read_text())
-    memory = int(available[1]) * 1024 if available else MEMORY
+    memory = psutil.virtual_memory().available
     limit = Path("/sys/fs/cgroup/memory.max")  # of a container
     if limit.is_file() and limit.read_text().strip() != "max":
         memory = min(memory, int(limit.read_text()))
