@@ -25,7 +25,7 @@ from ..core import Stopped, UserError
 from .cluster import Cluster
 from .launch import environment_with
 from .meet import Errand, fewest_and_most
-from .outcome import How, Interrupted, Outcome, RunFailed
+from .outcome import How, Interrupted, Outcome, RunFailed, WorkerDied
 from .status_line import StatusLine, pace_here
 from ..training.pace import forget_notes, notes
 
@@ -59,7 +59,7 @@ def mistake_in(own: Outcome) -> str:
 
 def error_for(how: How, why: str) -> RunFailed:
     "The error of a verdict that all is over."
-    return Interrupted(why) if how == "stopped" else RunFailed(why)
+    return {"stopped": Interrupted, "retry": WorkerDied}.get(how, RunFailed)(why)
 
 
 def conclude(
@@ -78,7 +78,7 @@ def conclude(
         return own
     if own.how == how == "retry":  # and no restart is left
         why = f"{why}: {own.error}"
-    return Outcome.of(error_for(how, why))
+    return Outcome("stopped" if how == "stopped" else "failed", error_for(how, why))
 
 # %% ../../nbs/jobs/attempt.ipynb #56d62207
 _STOPS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGQUIT)

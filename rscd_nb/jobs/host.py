@@ -24,7 +24,7 @@ from .cluster import Cluster, interface_addresses
 from .connection import Connection, place_name
 from .meet import Errand, difference, fewest_and_most, listed, refusal
 from .network_check import Listener, NetworkCheck, address_for_workers, try_connection
-from .outcome import How, Outcome
+from .outcome import Deaths, How, Outcome
 from .slurmlab import free_ports
 from .status_line import pace_in_words
 
@@ -173,7 +173,7 @@ class Host:
         timeout: float = 600,  # seconds that workers wait for each other
         may_restart: Callable[[], bool] = lambda: True,  # whether workers would go on where they are
     ) -> None:
-        self.door, self.restarts, self.deaths = door, restarts, 0
+        self.door, self.restarts, self.deaths = door, restarts, Deaths()
         self.timeout, self.may_restart = timeout, may_restart
         self.parts: dict[Connection, str] = {}  # of those in this attempt: "", ready, an outcome, left or lost
         self.names: dict[Connection, str] = {}  # likewise
@@ -396,9 +396,12 @@ class Host:
             name = who["failed"][0]
             said = self.said.get(name)
             return "failed", f"{name}: {said}" if said else f"{name} failed; see there what it says"
-        self.deaths = self.deaths + 1 if "retry" in who else 0
-        times = f" {self.deaths} times in a row" if self.deaths > 1 else ""
-        return "retry", f"workers died{times}" if self.deaths > self.restarts else ""
+        if "retry" not in who:
+            self.deaths = Deaths()
+            return "retry", ""
+        count = self.deaths.add(own.error)
+        times = f" {count} times in a row" if count > 1 else ""
+        return "retry", f"workers died{times}" if count > self.restarts else ""
 
     def leave(self) -> None:
         "Stop, as this machine's user wants; without it there is no training."

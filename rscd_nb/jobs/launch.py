@@ -29,7 +29,7 @@ from .cluster import Cluster
 from ..config import OWN, Config, read_config, save_config
 from ..core import Lock, Stopped, UserError, asked_to_stop, die_with_parent, expand, is_own, obey_parent, read_json, write_atomic, writing
 from ..files import project_folder
-from .outcome import Interrupted, Outcome, RunFailed, WorkerDied, run_attempts
+from .outcome import Deaths, Interrupted, Outcome, RunFailed, WorkerDied, run_attempts
 from .stopped import mention_stopped
 from .processes import Kernel, adopt, call, execute_notebook, set_title, start_forkserver, threads_each
 from ..signals import StopAsked, stop_signals
@@ -476,22 +476,22 @@ def _stoppable():
 # %% ../../nbs/jobs/52_launch.ipynb #bc860e03
 def _start(cfg: Config, nproc: int, run_dir: Path, start, restarts: int, patience: float) -> None:
     "Run the workers to the end, in several attempts if some die."
-    deaths, reached = 0, ""  # since the newest checkpoint
+    deaths = Deaths()
 
     def settle(outcome: Outcome) -> Outcome:
-        nonlocal deaths, reached
         if outcome.how != "retry":
             return outcome
         if asked_to_stop():  # a restart would not know of that
             return Outcome.of(Stopped(f"stopped as asked ({outcome.error}); the same command goes on from the newest checkpoint in {run_dir}"))
-        newest = max((path.name for path in run_dir.glob("checkpoints/step-*")), default="")
-        deaths, reached = 1 if newest > reached else deaths + 1, max(newest, reached)
-        why = str(outcome.error).rstrip(".")
-        if deaths > restarts:
-            again = f", {deaths} times in a row" if restarts else ""
-            return Outcome("failed", WorkerDied(f"{why}{again}; what was written so far is in {run_dir}, and the same command goes on from its newest checkpoint"))
+        outcome.error.checkpoint = max((path.name for path in run_dir.glob("checkpoints/step-*")), default="")
+        count, why = deaths.add(outcome.error), str(outcome.error).rstrip(".")
+        if count > restarts:
+            again = f", {count} times in a row" if restarts else ""
+            error = WorkerDied(f"{why}{again}; what was written so far is in {run_dir}, and the same command goes on from its newest checkpoint")
+            error.checkpoint = deaths.checkpoint
+            return Outcome("failed", error)
         _forget_failures(run_dir)
-        return Outcome.of(WorkerDied(f"{why}; all workers start again from the newest checkpoint ({deaths} of {restarts} restarts)"))
+        return Outcome.of(WorkerDied(f"{why}; all workers start again from the newest checkpoint ({count} of {restarts} restarts)"))
 
     try:
         run_attempts(partial(_attempt, cfg, nproc, run_dir, start, patience), settle)

@@ -27,6 +27,8 @@ class Interrupted(RunFailed):
 class WorkerDied(RunFailed):
     "A worker was killed, or lost its peers. That is not the program's fault, so another attempt may succeed."
 
+    checkpoint: str = ""  # name of the newest one at that time; later ones sort behind
+
 # %% ../../nbs/jobs/outcome.ipynb #4a292172
 How = Literal["finished", "stopped", "retry", "failed"]
 
@@ -51,6 +53,21 @@ def exit_code(error: Exception) -> int:
     "With what `rscd` ends after an error."
     codes = {UserError: 2, Stopped: STOPPED, WorkerDied: 76}
     return next((code for kind, code in codes.items() if isinstance(error, kind)), 1)
+
+# %% ../../nbs/jobs/outcome.ipynb #701f9b28
+@dataclass
+class Deaths:
+    "Attempts that have ended by a worker's death since the newest checkpoint."
+
+    count: int = 0
+    checkpoint: str = ""
+
+    def add(self, error: Exception | None) -> int:
+        "Count one more, and tell how many there are."
+        if isinstance(error, WorkerDied) and error.checkpoint > self.checkpoint:
+            self.count, self.checkpoint = 0, error.checkpoint
+        self.count += 1
+        return self.count
 
 # %% ../../nbs/jobs/outcome.ipynb #dd3550c0
 def run_attempts(

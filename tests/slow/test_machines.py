@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+import psutil
 import torch
 
 from rscd_nb.core import read_jsonl
@@ -150,6 +151,11 @@ class Machine:
         """End what was typed last, as its terminal does."""
         os.killpg(self.running[-1].pid, signal.SIGINT)
 
+    def kill_worker(self) -> None:
+        """End a worker of what was typed last, as the system does when memory runs out."""
+        children = psutil.Process(self.running[-1].pid).children(recursive=True)
+        next(child for child in children if child.name().startswith("rscd-rank")).kill()
+
     def switch_off(self) -> None:
         """End what runs there."""
         for process in self.running:
@@ -254,6 +260,28 @@ class Machines(unittest.TestCase):
                 self.assertEqual([line["epoch"] for line in epochs], [1, 2, 3, 4, 5])
                 self.assertLess(epochs[-1]["train_loss"], epochs[0]["train_loss"])
             self.assertIn("desk2 was lost", machines[0].log.read_text())
+
+    def test_workers_die(self):
+        """One restart is enough for two deaths with a checkpoint between them; without any, both machines say 76."""
+        with joined() as machines:
+            line = self.training(machines, epochs=1000)
+
+            def train_on() -> None:
+                saved = len(self.epochs(machines[0])) + 2
+                self.wait_for(lambda: len(self.epochs(machines[0])) > saved, machines)
+
+            for machine in machines:
+                machine.rscd(f"{line} --restarts 1")
+            for restarts in (1, 2):
+                train_on()
+                machines[1].kill_worker()
+                self.wait_for(lambda n=restarts: machines[0].log.read_text().count("going on after") == n, machines)
+            for machine in machines:
+                machine.switch_off()
+            processes = [machine.rscd(f"{line} --restarts 0") for machine in machines]
+            train_on()
+            machines[1].kill_worker()
+            self.assertEqual([process.wait(LIMIT) for process in processes], [76, 76], machines[0].log.read_text())
 
     def test_training_while_machines_come_and_go(self):
         with joined(3, mbit=10) as machines:  # a step takes a quarter of a second, however fast the processor is
