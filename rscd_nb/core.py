@@ -94,10 +94,10 @@ def rate_name(
 def parse_seconds(
     text: str,  # such as 30us, 10ms, 0.5s, 0
 ) -> float:  # raises UserError
-    "A latency."
+    "A short time, such as a latency."
     match = re.fullmatch(r"(\d+(?:\.\d+)?)(us|ms|s)", text)
     if not match and text != "0":
-        raise UserError(f"{text!r} is not a latency; write it like 30us, 10ms or 0.")
+        raise UserError(f"{text!r} is not a time; write it like 30us, 10ms or 0.")
     return float(match[1]) * {"us": 1e-6, "ms": 1e-3, "s": 1.0}[match[2]] if match else 0.0
 
 # %% ../nbs/00_core.ipynb #eee3164e

@@ -217,7 +217,7 @@ def draw_losses(
     record: dict[str, Any],  # of the bench
 ) -> Figure:
     "Validation loss by time: a line through the means of the seeds, and a band from the lowest to the highest."
-    figure, axes = plt.subplots(figsize=(8, 4), layout="constrained")
+    figure, axes = plt.subplots(figsize=(9, 4), layout="constrained")
     curves = loss_curves(record)
     for label in record["timed"]:
         loss = curves[curves["label"] == label].groupby("seconds")["loss"].agg(["min", "mean", "max"])
@@ -225,7 +225,7 @@ def draw_losses(
         axes.fill_between(loss.index, loss["min"], loss["max"], color=colour, alpha=0.2, lw=0)
         axes.plot(loss["mean"], style, color=colour, marker="o", ms=3, label=label)
     axes.set(xlabel="seconds of training", ylabel="validation loss (nats a character)", xlim=(0, None))
-    axes.legend(fontsize=9, loc="lower left")
+    figure.legend(fontsize=9, loc="outside right upper", frameon=False)
     axes.grid(alpha=0.3)
     return figure
 
