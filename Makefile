@@ -3,7 +3,7 @@ PYTHON ?= python3
 EXTRAS ?= $(shell cat .venv/extras 2>/dev/null || echo dali-cuda110)
 RSCD := .venv/bin/rscd
 
-.PHONY: help quickstart test test-all test-rest lab slurm-lab reports docs bench clean
+.PHONY: help quickstart test test-all test-rest test-least test-newest lab slurm-lab reports docs bench clean
 .DELETE_ON_ERROR:
 
 help:  ## what can be made
@@ -34,6 +34,13 @@ test-all: .venv/tests  ## every test, once: also Slurm, the browser, benches, tu
 test-rest: .venv/tests  ## what test-all has and test has not
 	.venv/bin/python .ci/test.py rest
 
+test-least:  ## the distributed notebooks with the least versions that settings.ini promises, in .venv-least
+test-newest:  ## the same with the newest versions, in .venv-newest
+test-least test-newest: test-%:
+	$(PYTHON) -m venv .venv-$*
+	.venv-$*/bin/python .ci/install.py dev,export $*
+	.venv-$*/bin/python .ci/test.py distributed
+
 lab: .venv/installed  ## the notebooks in JupyterLab
 	.venv/bin/jupyter lab --LabApp.default_url=/lab/tree/nbs/start.ipynb --LabApp.app_settings_dir=.ci/lab --ContentsManager.pre_save_hook=rscd_nb.lab.before_saving $(if $(filter 0,$(shell id -u)),--allow-root)
 
@@ -51,4 +58,4 @@ bench: .venv/installed  ## images per second of each data loader
 	$(RSCD) bench loader data/synthetic
 
 clean:  ## remove what the targets above made, except your runs
-	rm -rf .venv data/synthetic data/quickstart data/tutorial data/tutorial_shapes data/tutorial_shapes.png data/tutorial_shapes.toml _docs _proc .pytest_cache
+	rm -rf .venv .venv-least .venv-newest data/synthetic data/quickstart data/tutorial data/tutorial_shapes data/tutorial_shapes.png data/tutorial_shapes.toml _docs _proc .pytest_cache

@@ -1,8 +1,9 @@
-"""Install the package with what it needs, at the versions of constraints.txt: `install.py EXTRAS`.
+"""Install the package with what it needs, at the versions of constraints.txt: `install.py EXTRAS [least | newest]`.
 
 uv does it in a fraction of pip's time, and is told where pip is set to look for packages. Where it fails, pip does."""
 
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -38,9 +39,17 @@ def uv_environment() -> dict[str, str]:
     return found | os.environ
 
 
-def install(extras: str) -> None:
+def chosen(versions: str) -> list[str]:
+    """The installer's arguments for the versions that are "pinned", "least" as settings.ini promises, or "newest"."""
+    if versions == "least":
+        promised = re.findall(r"\b(torch|torchvision|wandb|timm)>=([\d.]+)", (ROOT / "settings.ini").read_text())
+        return [f"{name}=={version}" for name, version in promised]
+    return {"pinned": ["--constraint", "constraints.txt"], "newest": ["--upgrade"]}[versions]
+
+
+def install(extras: str, versions: str = "pinned") -> None:
     """Install the package as it lies here, with these extras."""
-    what = ["--quiet", "--constraint", "constraints.txt", "--editable", f".[{extras}]"]
+    what = ["--quiet", *chosen(versions), "--editable", f".[{extras}]"]
     try:
         subprocess.run([*PIP, "install", "--quiet", "--constraint", "constraints.txt", "uv"], cwd=ROOT, check=True)
         uv = [str(Path(sys.executable).with_name("uv")), "pip", "install", "--python", sys.executable]
@@ -62,4 +71,4 @@ def compile_imported(extras: str) -> None:
 
 if __name__ == "__main__":
     install(*sys.argv[1:])
-    compile_imported(*sys.argv[1:])
+    compile_imported(sys.argv[1])

@@ -38,6 +38,7 @@ LONGEST = (  # begin first, so that no core is idle at the end; each of xdist's 
     "43_rejoin",
     "light",
 )
+DISTRIBUTED = r"07_torch_patches|distributed/|algorithms/|jobs/5[67]_|8[23]_"  # how their names begin
 PAGES = ("index.ipynb", "method.ipynb", "results.ipynb", "runs_method.ipynb", "runs_results.ipynb")  # of reports
 COPY = (
     'set -e; tmp=$(mktemp -d); trap "rm -rf $tmp" EXIT; '
@@ -113,7 +114,9 @@ def _once() -> list[Test]:
 
 
 def tests_of(what: str) -> list[Test]:
-    """The tests of "quick", "rest" or "all"."""
+    """The tests of "quick", "rest", "all" or "distributed"."""
+    if what == "distributed":
+        return [test for test in _once() if re.match(DISTRIBUTED, test.name)]
     tests = _once() if what == "all" else [test for test in all_tests() if test.slow == (what == "rest")]
     return [test for test in tests if test.name != "tutorials/first_run"]  # the browser runs this one
 

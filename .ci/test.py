@@ -1,8 +1,9 @@
 """pytest on all cores, as the Makefile calls it.
 
-    test.py          what a change can break in any notebook: all but slow tests and cells
-    test.py rest     those: Slurm, the browser, benches, whole studies, and cells that begin with `#| slow`
-    test.py all      both at once
+    test.py               what a change can break in any notebook: all but slow tests and cells
+    test.py rest          those: Slurm, the browser, benches, whole studies, and cells that begin with `#| slow`
+    test.py all           both at once
+    test.py distributed   the notebooks that depend most on the version of torch
 
 PART=44, PART=gossip or PART="44 pages" in the environment runs all of the tests of those names. The last line counts
 them, together with those of EARLIER, the last line of an earlier call."""
@@ -47,7 +48,7 @@ class Tally:
 def main() -> None:
     """Run what the command line and PART ask for."""
     what = sys.argv[1] if len(sys.argv) == 2 else "quick"
-    if len(sys.argv) > 2 or what not in ("quick", "rest", "all"):
+    if len(sys.argv) > 2 or what not in ("quick", "rest", "all", "distributed"):
         sys.exit(__doc__)
     part, tally = os.environ.get("PART", "").strip(), Tally()
     tests = suite.tests_named(part) if part else suite.tests_of(what)
