@@ -21,14 +21,18 @@ ROOT = Path(__file__).resolve().parent.parent
 
 @cache
 def preload() -> None:
-    """Import what most notebooks import; nothing that computes or looks at a GPU."""
+    """Import what most notebooks import; nothing that starts threads or looks at a GPU."""
     compileall.compile_dir(ROOT / "rscd_nb", quiet=1)  # with PYTHONDONTWRITEBYTECODE every interpreter would do so anew
     with redirect_stdout(sys.__stdout__), redirect_stderr(sys.__stderr__):  # loggers keep the streams that they find
         import nbdev.test, numba, pandas, seaborn  # noqa: E401, F401, I001
 
+        from rscd_nb import cli  # noqa: F401
+        from rscd_nb.data import rscd, synthetic
         from rscd_nb.jobs import processes
 
         processes._import_all()
+    for name in rscd.CLASSES:  # the tiles of generated images take seconds, and are kept
+        synthetic.render(name, 0, 0)
 
 
 def _run_here(path: str, slow: bool) -> None:

@@ -204,7 +204,9 @@ def does_more_than_import(source: str) -> bool:
 def check_cells(nbs: Path) -> list[str]:
     "nbdev executes every cell that imports when it makes a module's page: one that goes on to measure something would do so there, too."
     wrong = []
-    for path in sorted(nbs.rglob("[0-9]*.ipynb")):
+    for path in sorted(nbs.rglob("*.ipynb")):
+        if "#| default_exp" not in path.read_text():
+            continue
         for cell in json.loads(path.read_text())["cells"]:
             source = "".join(cell["source"])
             if cell["cell_type"] == "code" and not re.match(r"#\| (export|eval: false)", source) and does_more_than_import(source):

@@ -681,7 +681,7 @@ def write_synthetic(
     val: int = 540,  # validation images, over all classes
     seed: int = 0,  # another one, other roads
     imbalance: bool = False,  # RSCD's proportions instead of equal numbers
-    workers: int | None = None,  # processes; default: one for each core this process may use
+    workers: int | None = None,  # processes; default: one for each core this process may use, and fewer for small sets
 ) -> Path:  # root
     "Write a synthetic data set to `root`, unless this very set is there already."
     root, spec = Path(root), dict(recipe=RECIPE, train=train, val=val, seed=seed, imbalance=imbalance)
@@ -696,7 +696,7 @@ def write_synthetic(
         folder = Path(temporary) / root.name  # a folder within it: a temporary folder itself is for its owner's eyes only
         for split, name in {job[:2] for job in jobs}:
             (folder / split / name).mkdir(parents=True)
-        _write_all(folder, jobs, seed, workers or cores())
+        _write_all(folder, jobs, seed, workers or min(cores(), 1 + len(jobs) // 200))  # a process needs seconds for its tiles
         (folder / "synthetic.json").write_text(json.dumps(spec) + "\n")
         _move_in(folder, root, spec)
     return root
