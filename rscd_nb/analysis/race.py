@@ -31,13 +31,13 @@ RACERS = {  # by arm of config/study/race.toml; two had eight epochs, as six wer
     "race_diloco16_longer": Racer("DiLoCo", BENCH, "DiLoCo int4 16"),
     "race_local_sgd4": Racer("local SGD", BENCH, "local SGD 4"),
     "race_decent_dp": Racer("decent-dp", BENCH, "decent-dp"),
-    "race_allreduce_large_longer": Racer("DDP, larger batch", LARGE, "All-Reduce"),
+    "race_allreduce_large_best": Racer("DDP, larger batch", LARGE, "All-Reduce"),
     "race_allreduce": Racer("DDP", BENCH, "All-Reduce"),
     "race_powersgd8": Racer("DDP with PowerSGD", BENCH, "PowerSGD 8"),
 }
 BY_MACHINES = {  # the same mean gradient by a shorter way, so the accuracy of the same runs
     "race_allreduce": Racer("DDP by machines", BENCH, "DDP by machines"),
-    "race_allreduce_large_longer": Racer("DDP by machines, larger batch", LARGE, "DDP by machines"),
+    "race_allreduce_large_best": Racer("DDP by machines, larger batch", LARGE, "DDP by machines"),
 }
 
 # %% ../../nbs/analysis/73_race.ipynb #c2181f9d
