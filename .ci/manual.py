@@ -263,12 +263,6 @@ BETWEEN = {  # as STEPS, for workers that share a machine's cable
     "Gossip int2 between machines": "gossip in `rscd train`",
     "GossipDataParallel int2 between machines": "gossip in a script (`GossipDataParallel`)",
     "Gossip int2 between machines ATC": "gossip in `rscd train`, `atc`",
-    "DiLoCo int4 16": "DiLoCo, int4, every 16 steps",
-    "local SGD 4": "local SGD, every 4 steps",
-    "decent-dp one-peer-exp": "decent-dp",
-    "DDP": "DDP",
-    "DDP PowerSGD 4": "DDP, PowerSGD 4",
-    "DDP PowerSGD 8": "DDP, PowerSGD 8",
 }
 
 

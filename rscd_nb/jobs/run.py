@@ -59,7 +59,7 @@ def summary(
     how = "gradients averaged, as by DDP" if averaged else METHODS[name].label
     other = "rscd compare tries the other methods."
     if is_own:
-        other = "The script says parallelize or GossipDataParallel itself: its own options count."
+        other = "The script calls parallelize or GossipDataParallel itself, so the options in the script apply."
     seconds = [note["seconds"] for note in trained if note["seconds"] is not None]
     if not seconds:
         return [f"{how}: the script took too few steps to time them."]
