@@ -39,7 +39,7 @@ def uv_environment() -> dict[str, str]:
     return found | os.environ
 
 
-def chosen(versions: str) -> list[str]:
+def version_arguments(versions: str) -> list[str]:
     """The installer's arguments for the versions that are "pinned", "least" as settings.ini promises, or "newest"."""
     if versions == "least":
         promised = re.findall(r"\b(torch|torchvision|wandb|timm)>=([\d.]+)", (ROOT / "settings.ini").read_text())
@@ -49,7 +49,7 @@ def chosen(versions: str) -> list[str]:
 
 def install(extras: str, versions: str = "pinned") -> None:
     """Install the package as it lies here, with these extras."""
-    what = ["--quiet", *chosen(versions), "--editable", f".[{extras}]"]
+    what = ["--quiet", *version_arguments(versions), "--editable", f".[{extras}]"]
     try:
         subprocess.run([*PIP, "install", "--quiet", "--constraint", "constraints.txt", "uv"], cwd=ROOT, check=True)
         uv = [str(Path(sys.executable).with_name("uv")), "pip", "install", "--python", sys.executable]
