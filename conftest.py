@@ -2,6 +2,8 @@
 
 import os
 import signal
+import sys
+import tempfile
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -34,7 +36,7 @@ class Forked(pytest.Item):
         if self.test.needs and (why := debian.provide(self.test.needs)):
             pytest.skip(why)
         if self.test.name not in ("lint", "export", "clean"):  # other programs do their work
-            forks.preload()
+            forks.preload(Path(os.environ["RSCD_TEST_CACHE"]))
 
     def runtest(self) -> None:
         command = suite.WHOLE[self.name] if self.test.file == "Makefile" else self.test.file
@@ -76,7 +78,14 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[Forked]) ->
         items[:] = [item for item in items if item not in slow]
 
 
-def pytest_configure() -> None:
+def pytest_configure(config: pytest.Config) -> None:
+    # Many containers forbid bytecode files. Each of hundreds of processes would then compile its modules anew.
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+    sys.dont_write_bytecode = False
+    if not hasattr(config, "workerinput"):  # xdist's workers inherit it
+        folder = tempfile.TemporaryDirectory(prefix="rscd-tests-")
+        os.environ["RSCD_TEST_CACHE"] = folder.name
+        config.add_cleanup(folder.cleanup)
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # of a cancelled job: the tests end, too
 
 

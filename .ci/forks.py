@@ -1,7 +1,7 @@
 """A test runs in a fork of a process that has imported torch and its relatives, which takes seconds of a core."""
 
 import atexit
-import compileall
+import gc
 import os
 import re
 import runpy
@@ -9,30 +9,38 @@ import signal
 import sys
 import traceback
 import unittest
+import weakref
 from contextlib import redirect_stderr, redirect_stdout, suppress
 from functools import cache
+from importlib import import_module
 from pathlib import Path
 from typing import NoReturn
 
 from rscd_nb.core import die_with_parent, prctl
 
 ROOT = Path(__file__).resolve().parent.parent
+OF_WORKERS = {"nbs/82_callers.ipynb": ("lightning", "transformers.trainer")}  # imported once, not by each worker
 
 
 @cache
-def preload() -> None:
-    """Import what most notebooks import; nothing that starts threads or looks at a GPU."""
-    compileall.compile_dir(ROOT / "rscd_nb", quiet=1)  # with PYTHONDONTWRITEBYTECODE every interpreter would do so anew
+def preload(shared: Path) -> None:
+    """Import what most notebooks import; nothing that starts threads or looks at a GPU.
+
+    Generated images are kept in `shared`, a folder of this run of pytest: many tests ask for the same ones."""
+    gc.disable()  # there is no garbage yet
     with redirect_stdout(sys.__stdout__), redirect_stderr(sys.__stderr__):  # loggers keep the streams that they find
-        import nbdev.test, numba, pandas, seaborn  # noqa: E401, F401, I001
+        import joblib, matplotlib.backends, nbdev.test, numba, pandas, seaborn  # noqa: E401, F401, I001
 
         from rscd_nb import cli  # noqa: F401
         from rscd_nb.data import rscd, synthetic
         from rscd_nb.jobs import processes
 
-        processes._import_all()
-    for name in rscd.CLASSES:  # the tiles of generated images take seconds, and are kept
-        synthetic.render(name, 0, 0)
+        numba.njit(lambda: 0)()  # its first function takes a second
+        matplotlib.backends.backend_registry.list_all()  # reads the entry points of all packages
+        for name in rscd.CLASSES:  # the tiles of generated images take seconds, and are kept
+            synthetic.render(name, 0, 0)
+        synthetic.render = joblib.Memory(shared, verbose=0).cache(synthetic.render)
+        processes._import_all()  # last: it freezes the garbage collector's objects
 
 
 def _run_here(path: str, slow: bool) -> None:
@@ -40,6 +48,8 @@ def _run_here(path: str, slow: bool) -> None:
     if re.search(r"rscd_nb\.\w+\.(launch|net|report)", Path(path).read_text()):
         from rscd_nb.jobs.processes import start_forkserver
 
+        for module in OF_WORKERS.get(path, ()):
+            import_module(module)
         start_forkserver(clean=True)  # a fork of this process, before it starts threads: it need not import
     sys.argv = [path]
     if path.endswith(".ipynb"):
@@ -65,6 +75,8 @@ def _become(name: str, command: list[str] | str, slow: bool) -> NoReturn:
             signal.signal(number, signal.SIG_DFL)
         for variable in [variable for variable in os.environ if variable.startswith("PYTEST_")]:
             del os.environ[variable]  # libraries behave otherwise where they see one
+        for finalizer in list(vars(weakref.finalize)["_registry"]):  # pytest's process runs these, once
+            finalizer.atexit = False
         Path("/proc/self/comm").write_text(Path(name).name[:15])  # as ps and top show it
         os.chdir(ROOT)
         os.dup2(os.open(os.devnull, os.O_RDONLY), 0)

@@ -17,14 +17,10 @@ SETTINGS = {  # pip's name of a setting: the variable that uv reads
     "constraint": "UV_CONSTRAINT",
     "cert": "SSL_CERT_FILE",
 }
-OF_WORKERS = "from rscd_nb import cli; from rscd_nb.jobs import processes; processes._import_all()"
-OF_TESTS = """
-import hypothesis.strategies, ipywidgets, nbconvert, nbdev.clean, nbdev.serve, nbdev.test, pytest, xdist.plugin
-import accelerate, lightning, numba, onnxruntime, onnxscript, pytorch_lightning, timm, wandb
-import pyarrow.parquet, scipy.ndimage, scipy.optimize, seaborn, sklearn.linear_model
-from transformers import Trainer, pipeline
-numba.njit(lambda: 0)()  # imports its compiler
-"""
+OF_WORKERS = (  # two programs, which run side by side
+    "from rscd_nb import cli; from rscd_nb.jobs import processes; processes._import_all()",
+    "import seaborn, sympy, numba; numba.njit(lambda: 0)()",  # the call imports numba's compiler
+)
 
 
 def uv_environment() -> dict[str, str]:
@@ -59,16 +55,16 @@ def install(extras: str, versions: str = "pinned") -> None:
         subprocess.run([*PIP, "install", "--no-compile", *what], cwd=ROOT, check=True)
 
 
-def compile_imported(extras: str) -> None:
-    """Have the modules that workers and tests import compiled, once; all 30,000 files would take minutes.
+def compile_imported() -> None:
+    """Have the modules that workers import compiled, once; all 30,000 files would take minutes.
 
     Where PYTHONDONTWRITEBYTECODE is set, as in many containers, each process would compile them anew."""
     environment = {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"}
-    subprocess.run([sys.executable, "-c", OF_WORKERS], cwd=ROOT, env=environment, check=True)
-    if "dev" in extras.split(","):  # should one of these fail, a test will say so
-        subprocess.run([sys.executable, "-c", OF_TESTS], cwd=ROOT, env=environment)
+    programs = [subprocess.Popen([sys.executable, "-c", text], cwd=ROOT, env=environment) for text in OF_WORKERS]
+    sys.exit(max(abs(program.wait()) for program in programs))
 
 
 if __name__ == "__main__":
     install(*sys.argv[1:])
-    compile_imported(sys.argv[1])
+    if "dev" not in sys.argv[1].split(","):  # tests compile what they import
+        compile_imported()

@@ -42,7 +42,8 @@ def train(rank, meet):
 
 
 if __name__ == "__main__":
-    torch.multiprocessing.spawn(train, args=(sys.argv[1],), nprocs=2)
+    torch.optim.AdamW([torch.zeros(1)])  # imports for seconds: once, and not in each worker
+    torch.multiprocessing.start_processes(train, args=(sys.argv[1],), nprocs=2, start_method="fork")
     print("trained")
 """
 
