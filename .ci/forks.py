@@ -19,6 +19,7 @@ from typing import NoReturn
 from rscd_nb.core import die_with_parent, prctl
 
 ROOT = Path(__file__).resolve().parent.parent
+PRELOADED = "cli analysis.report distributed.data_parallel distributed.kernels jobs.netlab jobs.sweep models.weights"
 OF_WORKERS = {"nbs/82_callers.ipynb": ("lightning", "transformers.trainer")}  # imported once, not by each worker
 
 
@@ -31,7 +32,8 @@ def preload(shared: Path) -> None:
     with redirect_stdout(sys.__stdout__), redirect_stderr(sys.__stderr__):  # loggers keep the streams that they find
         import joblib, matplotlib.backends, nbdev.test, numba, pandas, seaborn  # noqa: E401, F401, I001
 
-        from rscd_nb import cli  # noqa: F401
+        for module in PRELOADED.split():
+            import_module(f"rscd_nb.{module}")
         from rscd_nb.data import rscd, synthetic
         from rscd_nb.jobs import processes
 

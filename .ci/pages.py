@@ -4,13 +4,8 @@ import dataclasses
 import importlib
 import inspect
 import json
-import multiprocessing
-import os
 import re
-import subprocess
 import sys
-import tempfile
-import warnings
 from pathlib import Path
 from types import GenericAlias
 from urllib.parse import unquote, urldefrag
@@ -18,9 +13,10 @@ from urllib.parse import unquote, urldefrag
 import yaml
 from fastcore.docments import docments
 from markdown_it import MarkdownIt
+from nbdev.doclinks import _nbpath2html
 from pydantic import BaseModel
 
-from docs import add_pages
+from suite import PAGES
 
 ROOT = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(ROOT))
@@ -37,97 +33,41 @@ def targets(text: str) -> list[str]:
     return [str(target) for target in found] + re.findall(r"""(?:href|src)=["']([^"']+)""", html)
 
 
-def anchors(text: str, dots: bool) -> set[str]:
-    "The names by which a text's headings can be linked: GitHub's, or with dots and from the first letter on, Pandoc's."
+def anchors(text: str) -> set[str]:
+    "The names by which a text's headings can be linked, as GitHub makes them."
     tokens = MarkdownIt().parse(text)
     titles = [re.sub(r"[`*]|\s*\{[^}]*\}$", "", after.content) for token, after in zip(tokens, tokens[1:]) if token.type == "heading_open"]
-    slugs = [re.sub(r"\s", "-", re.sub(r"[^\w\s.-]" if dots else r"[^\w\s-]", "", title.strip().lower())) for title in titles]
-    return {re.sub(r"^[^a-z]+", "", slug) if dots else slug for slug in slugs}
+    return {re.sub(r"\s", "-", re.sub(r"[^\w\s-]", "", title.strip().lower())) for title in titles}
 
 
 def is_elsewhere(target: str) -> bool:
     return re.match(r"[a-z][a-z0-9+.-]*:", target) is not None
 
 
-def check_markdown(path: Path, root: Path = ROOT) -> list[str]:
-    "A file that is read where it lies, below `root`."
-    text, wrong = path.read_text(), []
-    for target in filter(lambda t: not is_elsewhere(t), targets(text)):
+def prose_of(path: Path) -> str:
+    "The Markdown of a page or a notebook."
+    if path.suffix == ".md":
+        return path.read_text()
+    return "\n\n".join("".join(cell["source"]) for cell in json.loads(path.read_text())["cells"] if cell["cell_type"] == "markdown")
+
+
+def check_links(path: Path) -> list[str]:
+    "A file's links in the repository. Those of the built site are crawled by tests/slow/test_site.py."
+    wrong = []
+    for target in filter(lambda t: not is_elsewhere(t), targets(prose_of(path))):
         file, anchor = urldefrag(unquote(target))
         to = path.parent / file if file else path
         if not to.exists():
-            wrong.append(f"{path.relative_to(root)}: {target} does not exist")
-        elif anchor and to.suffix == ".md" and anchor not in anchors(to.read_text(), dots=False):
-            wrong.append(f"{path.relative_to(root)}: {target} has no such heading")
+            wrong.append(f"{path.relative_to(ROOT)}: {target} does not exist")
+        elif anchor and to.suffix in (".md", ".ipynb") and anchor not in anchors(prose_of(to)):
+            wrong.append(f"{path.relative_to(ROOT)}: {target} has no such heading")
     return wrong
 
 
-def process_notebooks(tree: Path) -> None:
-    "What `.ci/docs.py` does first."
-    from nbdev.serve import proc_nbs
-
-    os.chdir(tree)
-    sys.path.insert(0, str(tree))
-    warnings.simplefilter("ignore")
-    proc_nbs(n_workers=0)
-
-
-def make_pages(folder: Path) -> Path:
-    "The notebooks as nbdev hands them to Quarto, made in a copy of the tree."
-    script = 'git ls-files -z --cached --others --exclude-standard | xargs -0 cp --parents -t "$0"; cd "$0"; git init -q'
-    subprocess.run(["bash", "-c", script, str(folder)], cwd=ROOT, check=True)
-    process = multiprocessing.get_context("fork").Process(target=process_notebooks, args=(folder,))  # what this process has imported need not be imported again
-    process.start()
-    process.join()
-    if process.exitcode:
-        sys.exit("the pages cannot be made")
-    return folder / "_proc"
-
-
-def page_text(notebook: dict) -> str:
-    "A page's Markdown: its prose, and what nbdev writes about functions and classes."
-    texts = ["".join(cell["source"]) for cell in notebook["cells"] if cell["cell_type"] == "markdown"]
-    outputs = [output for cell in notebook["cells"] for output in cell.get("outputs", [])]
-    return "\n\n".join(texts + ["".join(output.get("data", {}).get("text/markdown", "")) for output in outputs])
-
-
-def file_name(notebook: dict) -> str | None:
-    "The file that Quarto writes a page to."
-    front = [yaml.safe_load("".join(cell["source"]).strip().strip("-")) for cell in notebook["cells"] if cell["cell_type"] == "raw"]
-    return next((matter["output-file"] for matter in front if matter and "output-file" in matter), None)
-
-
-def check_pages(proc: Path, site: str) -> list[str]:
-    "Links between pages, by their notebook's name or by their own; two pages of one name."
-    notebooks = {path.relative_to(proc): json.loads(path.read_text()) for path in sorted(proc.rglob("*.ipynb"))}
-    texts = {path: page_text(notebook) for path, notebook in notebooks.items()}
-    pages, wrong = {}, []
-    for path, notebook in notebooks.items():
-        page = path.with_name(file_name(notebook) or f"{path.stem}.html")
-        if page in pages:
-            wrong.append(f"{path}: its page {page} is that of {pages[page]} too; rename one of them")
-        pages.setdefault(page, path)
-    for path, text in texts.items():
-        for target in targets(text):
-            if target.startswith(site):  # nbdev's own, from a name in backticks
-                file, anchor = urldefrag(target.removeprefix(site))
-                to, by_nbdev = Path(file), True
-            elif is_elsewhere(target):
-                continue
-            else:
-                file, anchor = urldefrag(unquote(target))
-                to, by_nbdev = Path(os.path.normpath(path.parent / file)) if file else path, False
-            to = pages.get(to, to)
-            if to not in notebooks and not (proc / to).is_file():
-                wrong.append(f"{path}: {target} does not exist")
-            elif anchor and to in notebooks:
-                # nbdev links a method by Class.method, but a class has one heading.
-                known = anchors(texts[to], dots=True)
-                if anchor not in known and not (by_nbdev and anchor.split(".")[0] in known):
-                    wrong.append(f"{path}: {target} has no such heading")
-    if not any(target.startswith(site) for text in texts.values() for target in targets(text)):
-        wrong.append("no name in backticks has become a link: nbdev finds them by the package's entry point, so install it again with pip install -e .")
-    return wrong
+def check_page_names(notebooks: list[Path]) -> list[str]:
+    "Notebooks whose names differ in their number alone, and so would share a page of the site."
+    first = {_nbpath2html(path): path for path in reversed(notebooks)}
+    return [f"{path.relative_to(ROOT)} has the page of {other.name}; rename one of them" for path in notebooks if (other := first[_nbpath2html(path)]) != path]
 
 
 # Explanations
@@ -234,18 +174,11 @@ def check_sidebar(nbs: Path) -> list[str]:
 
 
 def main() -> None:
-    from nbdev.config import get_config
-
-    if findings := check_cells(ROOT / "nbs"):
-        sys.exit("\n".join(findings))
-    with tempfile.TemporaryDirectory() as folder:
-        pages = make_pages(Path(folder))
-        config = get_config(path=ROOT)  # remembered, by the process that makes the pages as well
-        findings = [finding for path in add_pages(pages) for finding in check_markdown(path, pages)]
-        findings += check_pages(pages, f"{config.doc_host}{config.doc_baseurl}/")
-    for path in (*sorted(ROOT.glob("*.md")), *sorted(ROOT.glob("docs/*.md")), *sorted(ROOT.glob("reports/*.md"))):
-        findings += check_markdown(path)
-    findings += check_package(ROOT / config.lib_path.name) + check_sidebar(ROOT / "nbs")
+    notebooks = [path for path in sorted(ROOT.glob("nbs/**/*.ipynb")) if not re.search(r"/[._]", str(path.relative_to(ROOT)))]
+    texts = [*ROOT.glob("*.md"), *ROOT.glob("docs/*.md"), *ROOT.glob("reports/*.md")]
+    texts += [path for path in notebooks if path.name not in PAGES]  # their links hold where their output lies
+    findings = [finding for path in sorted(texts) for finding in check_links(path)] + check_page_names(notebooks)
+    findings += check_cells(ROOT / "nbs") + check_package(ROOT / "rscd_nb") + check_sidebar(ROOT / "nbs")
     print("\n".join(findings) or "links, explanations and sidebar are whole")
     sys.exit(bool(findings))
 

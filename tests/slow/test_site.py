@@ -108,6 +108,12 @@ class Built(unittest.TestCase):
             site = Site(Path(folder) / "_docs")
             self.assertGreater(len(site.pages), 150)
             self.assertEqual(site.dead(), [])
+            linked = [target for page in site.pages.values() for target in page.targets]
+            self.assertIn(
+                "../distributed/data_parallel.html#gossipdataparallel",
+                linked,
+                "nbdev has not linked names in backticks",
+            )
             self.assertEqual(site.raw(), [])
             self.assertEqual(site.from_elsewhere(), set())
             searched = json.loads((site.folder / "search.json").read_text())
