@@ -21,7 +21,7 @@ import numpy as np
 import pandas as pd
 from PIL import Image
 
-from ..core import UserError, write_atomic
+from ..core import UserError, check_folder, write_atomic
 from .archives import Item, archives_in, content_of, packed_manifest
 from .dataset import FLAT, NAMES, SPLITS, RoadData, data_set_of, facts_of, flat_splits, for_all_files, manifest, read_dataset, said_of_all, said_of_aside, split_folders, visible_entries
 from .images import DAMAGED, LARGEST, SIZE
@@ -281,11 +281,14 @@ def save_contact_sheet(
     **options,  # of `contact_sheet`
 ) -> str:  # what is shown and where it is
     "Draw the contact sheet of a data folder; bad images are left out."
+    if Path(out).is_dir():
+        raise UserError(f"cannot use {out} for the picture: it is a folder; name a .png file with --out.")
     data = read_dataset(root, on_bad_image="skip")
     split = options.pop("split", "train")
     split = "val" if split == data.scored else split
     if split not in data.splits:
         raise UserError(f"{root} has no split {split!r}; choose from {', '.join(data.splits)}.")
+    check_folder(Path(out).parent)  # drawing takes seconds
     contact_sheet(data, split=split, **options).savefig(buffer := io.BytesIO(), format="png", dpi=80)
     n = len(data.classes)
     some = f" of {MOST_ROWS} of the {n:,} classes" if n > MOST_ROWS else ""
