@@ -17,10 +17,15 @@ SETTINGS = {  # pip's name of a setting: the variable that uv reads
     "constraint": "UV_CONSTRAINT",
     "cert": "SSL_CERT_FILE",
 }
-OF_WORKERS = (  # two programs, which run side by side
-    "from rscd_nb import cli; from rscd_nb.jobs import processes; processes._import_all()",
-    "import seaborn, sympy, numba; numba.njit(lambda: 0)()",  # the call imports numba's compiler
-)
+IMPORTS = "from rscd_nb import cli; from rscd_nb.jobs import processes; processes._import_all()"
+KERNELS = """
+import numba, seaborn, sympy, torch
+from rscd_nb.config import TrainConfig
+from rscd_nb.distributed.compression import BLOCK, Int2, Int4, Int8
+for kind in (Int2, Int4, Int8):
+    wire, weights, state = kind([], TrainConfig()), torch.ones(BLOCK), [torch.zeros(BLOCK), torch.zeros(BLOCK)]
+    wire.mix(weights, [wire.encode(weights, state, 0)] * 2, state, 0)
+"""
 
 
 def uv_environment() -> dict[str, str]:
@@ -56,11 +61,12 @@ def install(extras: str, versions: str = "pinned") -> None:
 
 
 def compile_imported() -> None:
-    """Have the modules that workers import compiled, once; all 30,000 files would take minutes.
+    """Compile the modules that workers import, and beside them numba's kernels; all 30,000 files would take minutes.
 
-    Where PYTHONDONTWRITEBYTECODE is set, as in many containers, each process would compile them anew."""
+    Where PYTHONDONTWRITEBYTECODE is set, as in many containers, each process would compile its modules anew."""
     environment = {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"}
-    programs = [subprocess.Popen([sys.executable, "-c", text], cwd=ROOT, env=environment) for text in OF_WORKERS]
+    commands = ([sys.executable, "-c", text] for text in (IMPORTS, KERNELS))
+    programs = [subprocess.Popen(command, cwd=ROOT, env=environment) for command in commands]
     sys.exit(max(abs(program.wait()) for program in programs))
 
 
