@@ -25,7 +25,7 @@ class Racer(NamedTuple):
 
 
 BENCH, LARGE = "network-race", "network-race-large"
-RACERS = {  # by arm of config/study/race.toml; two had eight epochs, as six were too few
+RACERS = {  # by arm of config/study/race.toml; two had eight epochs
     "race_gossip_awc": Racer("gossip, awc", BENCH, "Gossip int2 between machines"),
     "race_gossip_atc": Racer("gossip, atc", BENCH, "Gossip int2 between machines ATC"),
     "race_diloco16_longer": Racer("DiLoCo", BENCH, "DiLoCo int4 16"),
