@@ -112,7 +112,7 @@ def home(text: str) -> str:
     return with_title(f"{title}\n\n::: buttons\n{buttons}\n:::\n{rest}\n{citation()}", subtitle=said)
 
 
-def add_markdown(source: str, tree: Path) -> Path:
+def add_markdown(source: str, tree: Path) -> None:
     """Write a Markdown file of the repository as a page of the site."""
     page = page_of(source)
     assert page, source
@@ -122,7 +122,6 @@ def add_markdown(source: str, tree: Path) -> Path:
     path = tree / page
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(home(text) if page == "index.md" else with_title(text))
-    return path
 
 
 def in_lines(text: str) -> list[str]:
@@ -155,7 +154,7 @@ def hide_from_search(path: Path) -> None:
     path.write_text(json.dumps(notebook))
 
 
-def add_pages(tree: Path) -> list[Path]:  # the Markdown files that it wrote
+def add_pages(tree: Path) -> None:
     """Give the site, beside nbdev's pages, its front page, the manual, Method and Results, and its navigation."""
     has_address = bool(get_config(path=ROOT).git_url)
     for source in (*ELSEWHERE, *TEMPLATES):
@@ -167,9 +166,9 @@ def add_pages(tree: Path) -> list[Path]:  # the Markdown files that it wrote
             change_texts(path, partial(re.sub, r"\[source\]\(/blob/[^)]*\)\{[^}]*\}", ""))
         if is_module(ROOT / "nbs" / page):
             hide_from_search(path)
-    pages = [add_markdown(name, tree) for name in (*OTHERS, *manual(), *REPORTS)]
+    for name in (*OTHERS, *manual(), *REPORTS):
+        add_markdown(name, tree)
     write_settings(tree)
-    return pages
 
 
 # Navigation
