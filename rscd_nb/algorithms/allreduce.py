@@ -25,7 +25,7 @@ from ..distributed.compression import BLOCK, WIRES, Quantized, Wire, in_memory_o
 from ..distributed.methods import powersgd_bytes as powersgd_bytes
 from ..distributed.methods import powersgd_hook
 from ..distributed.methods import ring_factor as ring_factor
-from ..distributed.process_group import World
+from ..distributed.process_group import World, keep_group
 from ..models.model import empty_batch
 
 BUCKET_MB = 25  # of DDP and decent-dp by default, MiB
@@ -223,6 +223,7 @@ class AllReduce(Parallel):
                 gradient_as_bucket_view=True,
                 init_sync=False,
             )
+        keep_group(self._ddp.process_group)
         self._optim = self.new_optimizer(list(self.model.named_parameters()))
         self._sched = self.new_scheduler(self._optim)
         self._hook_state = _compress(self._ddp, cfg, self.sync_steps)

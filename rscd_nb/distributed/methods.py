@@ -24,7 +24,7 @@ from .bucket import GossipBucket, fill_buckets
 from .compression import find_wire
 from .data_parallel import GossipDataParallel
 from .ddp_interface import TorchDDP
-from .process_group import gather
+from .process_group import gather, keep_group
 from .transport import Machine, count_workers, swap, whereabouts
 from ..methods import LABELS
 from ..torch_patches import without_gpu
@@ -254,6 +254,7 @@ def use_method(
     compression_rank: int = POWERSGD_RANK,  # of powersgd's factors
 ) -> None:  # raises UserError
     "Have a model average its gradients by a method. All workers call it together."
+    keep_group(model.process_group)
     if method == "ddp-machines":
         if compression not in _FORMATS:
             raise UserError(f"compression {compression} is not for ddp-machines; choose {' or '.join(_FORMATS)}.")

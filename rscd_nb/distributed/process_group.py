@@ -7,6 +7,7 @@ __all__ = ['pick_device', 'World', 'split_timeout', 'message_timeout', 'PeerLost
            'process_group', 'raise_on_all_ranks']
 
 # %% ../../nbs/distributed/process_group.ipynb #7d724900
+import atexit
 import ctypes
 import itertools
 import json
@@ -418,9 +419,16 @@ class Lookout(Heartbeat):
         logger.error(said)
 
 # %% ../../nbs/distributed/process_group.ipynb #e1f46f55
-_groups = itertools.count()
-# Kept until the next one ends: a thread of gloo's that still used it, and had to take it apart, would wait for itself.
 _latest: list[dist.ProcessGroup | None] = []
+atexit.register(_latest.clear)  # while threads can still get the GIL
+
+
+def keep_group(group: dist.ProcessGroup | None) -> None:
+    "Keep a process group alive until the next one is kept, or the process ends."
+    _latest[:] = [group]
+
+# %% ../../nbs/distributed/process_group.ipynb #6dcee88e
+_groups = itertools.count()
 
 
 def _connect(name: str, timeout: timedelta) -> dist.Store:
@@ -460,7 +468,7 @@ def process_group(
             raise
         finally:
             if world.size == 1 and dist.is_initialized():  # nobody waits for it, and the process may train again
-                _latest[:] = [dist.group.WORLD]
+                keep_group(dist.group.WORLD)
                 dist.destroy_process_group()
     if world.size > 1:
         dist.destroy_process_group()
