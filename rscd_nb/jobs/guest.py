@@ -179,7 +179,7 @@ class Guest:
     def settle(self, own: Outcome) -> Outcome:
         "Tell how this machine's part has ended, and hear what follows."
         if self.connection:
-            self.connection.send(part=own.how, said=mistake_in(own))
+            self.connection.send(part=own.how, said=mistake_in(own), checkpoint=getattr(own.error, "checkpoint", ""))
         self._wait()
         if self.order == "end" and own.how != "finished":
             own = Outcome("stopped", own.error)  # whatever became of its workers

@@ -180,6 +180,7 @@ class Host:
         self.said: dict[str, str] = {}  # the mistakes that ended parts, by machine
         self.is_open, self.is_ready, self.order = threading.Event(), False, ""
         self.paces: dict[str, dict[str, Any]] = {}  # of machines in this attempt, see `pace_here`
+        self.checkpoint = ""  # the newest of guests: workers here may be ended before they notice a death
         self.quiet = _QUIET
         self.known = 0.0  # when the last one came who has been considered
         self.failed = 0.0  # when the first part failed; 0: none has
@@ -255,6 +256,7 @@ class Host:
             if "pace" in message:
                 self.paces[door.guests[guest].name] = message["pace"]
             if "part" in message:
+                self.checkpoint = max(self.checkpoint, str(message.get("checkpoint", "")))
                 self._note_part(guest, str(message["part"]), str(message.get("said", "")))
         self._mind_silence()
 
@@ -399,7 +401,7 @@ class Host:
         if "retry" not in who:
             self.deaths = Deaths()
             return "retry", ""
-        count = self.deaths.add(own.error)
+        count = self.deaths.add(own.error, self.checkpoint)
         times = f" {count} times in a row" if count > 1 else ""
         return "retry", f"workers died{times}" if count > self.restarts else ""
 

@@ -62,10 +62,15 @@ class Deaths:
     count: int = 0
     checkpoint: str = ""
 
-    def add(self, error: Exception | None) -> int:
+    def add(
+        self,
+        error: Exception | None,  # of this machine
+        checkpoint: str = "",  # the newest of other machines
+    ) -> int:
         "Count one more, and tell how many there are."
-        if isinstance(error, WorkerDied) and error.checkpoint > self.checkpoint:
-            self.count, self.checkpoint = 0, error.checkpoint
+        newest = max(checkpoint, error.checkpoint if isinstance(error, WorkerDied) else "")
+        if newest > self.checkpoint:
+            self.count, self.checkpoint = 0, newest
         self.count += 1
         return self.count
 
