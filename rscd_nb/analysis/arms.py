@@ -23,7 +23,7 @@ from ..benchmarks.clusters import kind_of
 from ..benchmarks.cost import BACKWARD, Machines, message_bytes, message_from, step_seconds
 from ..config import TrainConfig
 from ..core import UserError
-from ..methods import LABELS, in_words, keeps_one_model, label_of
+from ..methods import in_words, keeps_one_model, label_of, strategy_key
 from ..models.model import make_model
 
 # %% ../../nbs/analysis/75_arms.ipynb #f14f8940
@@ -93,7 +93,7 @@ def by_machines(
     base: Arm,  # All-Reduce
 ) -> Arm:
     "DDP by machines. It applies the same mean gradient, but for rounding, so All-Reduce's runs stand for it."
-    return Arm(LABELS["ddp-machines"], base.runs, {"strategy": "ddp-machines"})
+    return Arm(strategy_key("ddp-machines"), base.runs, {"strategy": "ddp-machines"})
 
 
 def largest_setting(

@@ -15,7 +15,7 @@ import pandas as pd
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from .runs import Run
+from .runs import Run, method_names
 from .words import plain
 from ..data.lettering import drawn
 from ..data.partition import shortened
@@ -116,7 +116,8 @@ def draw_curves(
     if not any(run.untimed for run in runs):
         columns["train_seconds"] = "training time (s)"
     fig, axes = plt.subplots(1, len(columns), figsize=(4.6 * len(columns), 3.6), sharey=True, layout="constrained")
-    rows = pd.DataFrame(line | {"method": in_words(run.rule), "seed": run.seed} for run in runs for line in run.scores)
+    names = method_names(runs)
+    rows = pd.DataFrame(line | {"method": names[in_words(run.rule)]} for run in runs for line in run.scores)
     for ax, (column, title) in zip(np.atleast_1d(axes), columns.items(), strict=True):
         for k, (method, mine) in enumerate(rows.groupby("method", sort=False)):
             curve = mine.groupby("epoch")[[column, "top1"]].mean()

@@ -25,7 +25,7 @@ import typer
 
 from ..config import TrainConfig
 from ..core import Stopped, UserError, cores, expand, nearest, read_jsonl, write_atomic
-from ..methods import in_words, look_of
+from ..methods import in_words, strategy_key
 
 # %% ../../nbs/benchmarks/60_bench.ipynb #030df6b8
 METHODS: dict[str, dict] = {
@@ -74,9 +74,9 @@ MORE_METHODS: dict[str, dict] = {  # that are timed where they are asked for
 def method_words(
     method: dict,  # one of METHODS, or of a record
 ) -> str:  # such as "PowerSGD 4"
-    "The short name of a method, as reports have it."
+    "The key of a method, as `in_words` gives it."
     if method["strategy"] in ("none", "inside", "ddp-machines"):
-        return look_of(method["strategy"]).label
+        return strategy_key(method["strategy"])
     return in_words(TrainConfig.model_validate(method).model_dump(mode="json"))
 
 # %% ../../nbs/benchmarks/60_bench.ipynb #2bc2c455
