@@ -61,7 +61,7 @@ class DataConfig(_Frozen):
     @classmethod
     def _not_empty(cls, value: object) -> object:
         if value == "":  # as a path it would be the folder where the command is given
-            raise ValueError("name a folder")
+            raise ValueError("expected a folder")
         return value
 
     @field_validator("root")
@@ -94,7 +94,7 @@ class DataConfig(_Frozen):
         "The partition in words, as reports print it."
         if self.partition == "dirichlet" and self.alpha == float("inf"):
             return "IID"
-        return {"iid": "IID", "dirichlet": f"Dirichlet({self.alpha:g})", "classes": f"{self.classes_per_worker} classes a worker"}[self.partition]
+        return {"iid": "IID", "dirichlet": f"Dirichlet({self.alpha:g})", "classes": f"{self.classes_per_worker} class{'es' * (self.classes_per_worker > 1)} per worker"}[self.partition]
 
 # %% ../nbs/01_config.ipynb #5c84b67b
 OTHER_NAMES = {"compression": "wire", "compression_rank": "wire_rank", "bucket_cap_mb": "bucket_mb"}  # GossipDataParallel's -> a configuration's
@@ -186,7 +186,7 @@ class TrainConfig(_Frozen):
     @model_validator(mode="after")
     def _fits(self):
         if self.val_crop > self.val_resize:
-            raise ValueError(f"val_crop {self.val_crop} is larger than val_resize {self.val_resize}; make val_resize at least as large")
+            raise ValueError(f"val_crop {self.val_crop} is larger than val_resize {self.val_resize}; increase val_resize")
         if self.model.startswith("vit") and not is_own(self.model) and self.crop != self.val_crop:
             raise ValueError(f"{self.model} has one input size, but crop is {self.crop} and val_crop {self.val_crop}; make them equal")
         if self.second_moment != "local" and self.optimizer not in ("adam", "adamw"):
@@ -246,29 +246,29 @@ LARGEST = 1_000_000  # bytes of a file of settings
 def _decode(data: bytes, path: Path) -> str:  # raises UserError
     "A file's text, without the mark that Windows puts at its beginning."
     if len(data) > LARGEST:
-        raise UserError(f"{path} is larger than {LARGEST / 1e6:g} MB, so it is no file of settings; was another one meant?")
+        raise UserError(f"{path} is larger than {LARGEST / 1e6:g} MB, too large for a settings file; check the path.")
     if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) or b"\0" in data:
-        raise UserError(f"{path} is in UTF-16, or no text; save it as UTF-8: editors offer that under Save as, Encoding.")
+        raise UserError(f"{path} is in UTF-16 or not a text file; save it as UTF-8.")
     try:
         return data.decode("utf-8-sig").replace("\r\n", "\n").replace("\r", "\n")
     except UnicodeDecodeError as e:
         line = data.count(b"\n", 0, e.start) + 1
-        where = f"line {line} has a letter in another encoding"
-        raise UserError(f"{path} is not in UTF-8: {where}; save it as UTF-8: editors offer that under Save as, Encoding.") from None
+        where = f"line {line} has a character in another encoding"
+        raise UserError(f"{path} is not in UTF-8: {where}; save it as UTF-8.") from None
 
 # %% ../nbs/01_config.ipynb #31b5c0f4
-_BACKSLASH = "a backslash in double quotes changes what follows it"
+_BACKSLASH = "a backslash in double quotes starts an escape sequence"
 _CAUSES = {  # how a message of tomllib begins -> the cause
-    "Invalid value": 'text needs "quotes"; a number, true and false have none',
-    "Expected '='": "a line is KEY = VALUE, and a key has no blanks",
-    "Invalid statement": "a line is KEY = VALUE",
-    "Expected newline": "there is something behind the value; a fraction has a point, and a comment begins with #",
-    "Cannot overwrite": "this key is there twice; remove one",
-    "Cannot declare": "this heading is there twice; join what stands below them",
-    "Unescaped": f"{_BACKSLASH}; put the text in 'single quotes'",
-    "Invalid hex": f"{_BACKSLASH}; put the text in 'single quotes'",
-    "Illegal character '\\n'": "the text has no closing quote",
-    "Unterminated string": "the text has no closing quote",
+    "Invalid value": 'strings need "quotes"; numbers, true and false do not',
+    "Expected '='": "expected KEY = VALUE, with no spaces in the key",
+    "Invalid statement": "expected KEY = VALUE",
+    "Expected newline": "unexpected text after the value; decimals use a point, and comments begin with #",
+    "Cannot overwrite": "duplicate key; remove one",
+    "Cannot declare": "duplicate table header; merge the two tables",
+    "Unescaped": f"{_BACKSLASH}; use 'single quotes'",
+    "Invalid hex": f"{_BACKSLASH}; use 'single quotes'",
+    "Illegal character '\\n'": "the string has no closing quote",
+    "Unterminated string": "the string has no closing quote",
     "Unclosed array": "the list has no closing ]",
 }
 
@@ -280,12 +280,12 @@ def _cause(text: str, message: str) -> str:
     number, column = map(int, place.groups()) if place else (len(lines), 1)
     line = lines[min(number, len(lines)) - 1]
     if re.search(r'\\"\s*(#.*)?$', line):  # a folder's last backslash has taken the closing quote with it
-        return f"line {number}, {line.strip()[:60]!r}: {_BACKSLASH}; put the text in 'single quotes'"
+        return f"line {number}, {line.strip()[:60]!r}: {_BACKSLASH}; use 'single quotes'"
     there = line[column - 1 : column]
     odd = [c for c in there if not c.isascii()] + [c for c in line.partition("#")[0] if not (c.isascii() or c.isalnum())]
     if odd:
-        name = unicodedata.name(odd[0], "unknown sign").lower()
-        return f"line {number} has a {name} (U+{ord(odd[0]):04X}), as text from a web page or a word processor may; type that sign anew"
+        name = unicodedata.name(odd[0], "unknown character").lower()
+        return f"line {number} has a {name} (U+{ord(odd[0]):04X}), perhaps pasted from a web page or word processor; retype that character"
     known = next((cause for begin, cause in _CAUSES.items() if said.startswith(begin)), said)
     return f"line {number}, {line.strip()[:60]!r}: {known}"
 
@@ -333,8 +333,8 @@ def read_toml(
     if what != "question":  # which has texts for people
         _refuse_escapes(content, text, path)
     if not (content or may_be_empty):
-        found = "holds comments alone" if text.strip() else "is empty"
-        defaults = ' For defaults throughout, write one of them: partition = "iid" in a data file, epochs = 10 in a training file.'
+        found = "contains only comments" if text.strip() else "is empty"
+        defaults = ' To use the defaults, set any one key: partition = "iid" in a data file, epochs = 10 in a training file.'
         raise UserError(f"{path} {found}; write its settings, see config/ for examples.{defaults * (what == 'configuration')}")
     return content
 
@@ -360,12 +360,12 @@ def _check_half(half: str, content: dict, file: str | Path) -> None:  # raises U
     "Refuse a file that is no half of a configuration: of a sweep, of both halves, or with its own half's name before the keys."
     own, other = content.get(half), {"data": "train", "train": "data"}[half]
     if "set" in content or isinstance(own, list):
-        raise UserError(f"{file} is a sweep's file; train all its runs with: rscd sweep {quote(str(file))}")
+        raise UserError(f"{file} is a sweep file; run it with: rscd sweep {quote(str(file))}")
     if isinstance(content.get(other), dict):
-        raise UserError(f"{file} has keys of {other}, such as those under [{other}]; put them in a file of their own, and name that with --{other}.")
+        raise UserError(f"{file} has keys of {other}, such as those under [{other}]; move them to a separate file and pass it with --{other}.")
     if isinstance(own, dict):
         key = next(iter(own), "lr")
-        why = f"all of this file is the {half} half, so its keys have no {half} before them, and no heading [{half}] above"
+        why = f"a {half} file has no {half}. prefix and no [{half}] header"
         raise UserError(f"{file}: write {key}, not {half}.{key}: {why}.")
 
 # %% ../nbs/01_config.ipynb #65aaef28
@@ -386,10 +386,10 @@ def _sentence(error: dict) -> str:
     if error["type"] == "extra_forbidden":
         known = Config.model_fields[half].annotation.model_fields if rest else Config.model_fields
         if (other := {"data": "train", "train": "data"}.get(half)) and rest[0] in Config.model_fields[other].annotation.model_fields:
-            return f"unknown configuration key {key}: {rest[0]} belongs to {other}; were the two files exchanged?"
+            return f"unknown configuration key {key}: {rest[0]} belongs to {other}; were the two files swapped?"
         return f"unknown configuration key {key}: {nearest(str(error['loc'][-1]), known)}"
     if key == "train.name" and error["type"] == "string_pattern_mismatch":
-        return f"train.name {error['input']!r} may hold letters, digits, _, . and -; {_arm_name(str(error['input']))!r} will do."
+        return f"train.name {error['input']!r} may contain only letters, digits, _, . and -; try {_arm_name(str(error['input']))!r}."
     got = f" (got {error['input']!r})" if rest else ""
     return f"configuration key {key}: {error['msg'].removeprefix('Value error, ')}{got}."
 

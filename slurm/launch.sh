@@ -21,7 +21,7 @@ facts="$(scontrol --oneliner show job "$SLURM_JOB_ID" 2>/dev/null | grep "^JobId
 export RSCD_JOB="${SLURM_ARRAY_JOB_ID:+${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID}"
 RSCD_JOB="${RSCD_JOB:-$SLURM_JOB_ID}"
 
-[[ -n "${SLURM_NTASKS_PER_NODE:-}" ]] || fail "give the job --ntasks-per-node, the workers on each node; --ntasks alone does not say."
+[[ -n "${SLURM_NTASKS_PER_NODE:-}" ]] || fail "give the job --ntasks-per-node, the number of workers per node; --ntasks is not enough."
 [[ "${1##*/}" != torchrun ]] || shift # the scripts of the published study are told where it is
 if [[ "${1:-}" == --sweep ]]; then
     [[ -n "${2:-}" && -n "${SLURM_ARRAY_TASK_ID:-}" ]] || fail "--sweep FILE is what rscd sweep submits, as a job array; use that."
@@ -44,7 +44,7 @@ export RSCD_SAVED="$died.saved"           # made by a launcher whose run has sav
 # Run by bash on each node, which fills in the variables: a node may lack what this one has. A launcher that fails has said why, and takes the others with it;
 # one that was stopped (75) has not failed. Slurm tells the end of a job's time to this bash alone (proctrack/cgroup), which passes it on and goes on waiting.
 # shellcheck disable=SC2016
-on_node='[[ -x "$0" ]] || { echo "rscd: there is no $0 on $(hostname); make it with make .venv/installed, or name another with RSCD_VENV." >&2; exit 2; }
+on_node='[[ -x "$0" ]] || { echo "rscd: there is no $0 on $(hostname); create it with make .venv/installed, or name another with RSCD_VENV." >&2; exit 2; }
 died=$1
 shift
 told= launcher=
@@ -61,7 +61,7 @@ again=$?
 [[ $code != 75 ]] || { mkdir -p "${died%/*}" && touch "$died.stopped"; } # srun may end the launchers that wait for this one, and then gives their code
 [[ $code == 0 || $code == 75 ]] || { sleep 1; scancel --signal=KILL "$SLURM_JOB_ID.$SLURM_STEP_ID"; } # by then the others have begun
 exit $code'
-[[ -x "$rscd" ]] || fail "there is no $rscd on $(hostname); make it with make .venv/installed, or name another with RSCD_VENV."
+[[ -x "$rscd" ]] || fail "there is no $rscd on $(hostname); create it with make .venv/installed, or name another with RSCD_VENV."
 
 workers="${SLURM_NTASKS_PER_NODE}"
 cpus=$((workers * ${SLURM_CPUS_PER_TASK:-1}))
@@ -84,12 +84,12 @@ for ((attempt = 0; ; attempt++)); do
     code=$?
     ls "${died%/*}" &>/dev/null # a network file system asks its server anew
     [[ -e "$died" && ! -e "$died.stopped" && $attempt -lt ${RSCD_RESTARTS:-3} ]] || break
-    echo "rscd: all workers start again from the newest checkpoint ($((attempt + 1)) of ${RSCD_RESTARTS:-3} restarts)" >&2
+    echo "rscd: restarting all workers from the newest checkpoint ($((attempt + 1)) of ${RSCD_RESTARTS:-3} restarts)" >&2
 done
 if [[ $code == 75 || -e "$died.stopped" ]]; then # stopped because the time was nearly up, with everything saved
     facts="$(scontrol --oneliner show job "$SLURM_JOB_ID" 2>/dev/null | grep "^JobId=$SLURM_JOB_ID ")"
     if [[ ! -e "$RSCD_SAVED" && ${SLURM_RESTART_COUNT:-0} -gt 0 && "$facts" =~ \ TimeLimit=([^ ]+) ]] && limit="${BASH_REMATCH[1]}" && [[ ! "$facts" =~ \ PreemptTime=[0-9] ]]; then # not ended for another job's sake
-        fail "job $RSCD_JOB has saved nothing since it was last stopped, and is not queued again: its time limit of $limit is too short. Submit it with a longer --time; if it was copying images, --set data.preload= reads them in place."
+        fail "job $RSCD_JOB has saved nothing since it was last stopped, and is not requeued: its time limit of $limit is too short. Submit it with a longer --time; if it was copying images, --set data.preload= reads them in place."
     fi
     scontrol requeue "$RSCD_JOB" && exit 0
 fi

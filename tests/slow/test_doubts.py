@@ -40,6 +40,6 @@ class Doubts(unittest.TestCase):
 
     def test_training_and_its_model(self):
         end = self.rscd("train --train small.toml --set data.root=photos --nproc 1").partition("epoch 2:")[2]
-        for words in ("recognised by class", "pothole (0 of 1", "more than one split", "more than one class"):
+        for words in ("per-class accuracy", "pothole (1 val", "more than one split", "more than one class"):
             self.assertIn(words, end)
-        self.assertIn("none is likely", self.rscd("classify latest lens_cap.jpg"))
+        self.assertIn("uncertain", self.rscd("classify latest lens_cap.jpg"))
