@@ -3,6 +3,15 @@ website:
     contents:
       - index.ipynb
       - start.ipynb
+      - section: The study
+        contents:
+          - data/14_loader.ipynb
+          - models/20_model.ipynb
+          - distributed/data_parallel.ipynb
+          - training/44_train.ipynb
+          - experiments/train.ipynb
+          - analysis/method.ipynb
+          - analysis/results.ipynb
       - section: Tutorials
         contents:
           - tutorials/first_run.ipynb
@@ -16,11 +25,7 @@ website:
           - tutorials/fine_tune_gpt2.ipynb
           - tutorials/write_a_topology.ipynb
           - tutorials/write_an_algorithm.ipynb
-      - section: Method and results
-        contents:
-          - analysis/method.ipynb
-          - analysis/results.ipynb
-      - section: What everything stands on
+      - section: Core
         contents:
           - 00_core.ipynb
           - 00_files.ipynb
@@ -42,7 +47,6 @@ website:
           - data/found.ipynb
           - data/lettering.ipynb
           - data/13_partition.ipynb
-          - data/14_loader.ipynb
           - data/14_archives.ipynb
           - data/parquet.ipynb
           - data/15_memory.ipynb
@@ -54,17 +58,15 @@ website:
           - data/split.ipynb
           - data/17_synthetic.ipynb
           - data/18_stand_in.ipynb
-      - section: Models, optimizers and losses
+      - section: Models and optimization
         contents:
           - models/20_gpt.ipynb
-          - models/20_model.ipynb
           - models/21_noise.ipynb
           - models/21_optim.ipynb
           - models/22_loss.ipynb
           - models/23_weights.ipynb
-      - section: The engine
+      - section: Distributed engine
         contents:
-          - distributed/data_parallel.ipynb
           - distributed/bucket.ipynb
           - distributed/compression.ipynb
           - distributed/kernels.ipynb
@@ -82,7 +84,7 @@ website:
           - distributed/methods.ipynb
           - distributed/several_machines.ipynb
           - distributed/other_loops.ipynb
-      - section: Strategies of a run
+      - section: Training strategies
         contents:
           - algorithms/strategy.ipynb
           - algorithms/allreduce.ipynb
@@ -92,7 +94,7 @@ website:
           - algorithms/registry.ipynb
           - algorithms/reference.ipynb
           - algorithms/simulate.ipynb
-      - section: The training loop
+      - section: Training
         contents:
           - training/03_pauses.ipynb
           - training/pace.ipynb
@@ -103,16 +105,17 @@ website:
           - training/outliers.ipynb
           - training/doubts.ipynb
           - training/43_track.ipynb
-          - training/44_train.ipynb
+          - training/47_metrics.ipynb
+      - section: Inference
+        contents:
           - training/45_classifier.ipynb
           - training/46_export.ipynb
-          - training/47_metrics.ipynb
           - training/47_mistakes.ipynb
           - training/photo_map.ipynb
           - training/photo_page.ipynb
           - training/workbook.ipynb
           - training/48_photographs.ipynb
-      - section: Jobs
+      - section: Launching and jobs
         contents:
           - jobs/50_cluster.ipynb
           - jobs/51_processes.ipynb
@@ -173,7 +176,7 @@ website:
           - analysis/79_quickstart.ipynb
           - analysis/runs_method.ipynb
           - analysis/runs_results.ipynb
-      - section: What users call
+      - section: Interfaces and integrations
         contents:
           - 80_cli.ipynb
           - 81_package.ipynb
@@ -181,14 +184,13 @@ website:
           - training_loops.ipynb
           - 82_pytorch_lightning.ipynb
           - 83_transformers.ipynb
-      - section: Panels for JupyterLab
+      - section: JupyterLab widgets
         contents:
           - explore/topologies.ipynb
           - explore/runs.ipynb
           - explore/advice.ipynb
-      - section: Experiments
+      - section: End-to-end tests
         contents:
-          - experiments/train.ipynb
           - experiments/study.ipynb
           - experiments/resume.ipynb
           - experiments/slurm.ipynb
