@@ -30,6 +30,7 @@ ELSEWHERE = {  # notebooks that write a page, and the page that the site has in 
     "nbs/analysis/results.ipynb": "reports/results.md",
 }
 TEMPLATES = ("nbs/analysis/runs_method.ipynb", "nbs/analysis/runs_results.ipynb")  # of reports on a user's own runs
+STUDY = "docs/study.md"
 TO_CHANGE = ("docs/architecture.md", "docs/contributing.md")  # what belongs to the part on the code
 SHOWN = (".csv", ".json", ".png", ".svg", ".txt")  # files that a browser shows; others get .txt behind their name
 LINK = re.compile(r"\[((?:[^\[\]]|\[[^\[\]]*\])*)\]\(([^()\s]+)\)")
@@ -175,11 +176,11 @@ def add_pages(tree: Path) -> None:
 
 
 def manual() -> list[str]:
-    """The pages of docs/, in the order of README's table."""
+    """The pages of docs/: the study, then the others in the order of README's table."""
     text = (ROOT / "README.md").read_text()
     rows = re.findall(r"^\| \[[^\]]+\]\((docs/\w+\.md)\)", text, re.M)
     there = {f"docs/{path.name}" for path in (ROOT / "docs").glob("*.md")}
-    return [*(name for name in rows if name in there), *sorted(there - set(rows))]
+    return [name for name in dict.fromkeys([STUDY, *rows, *sorted(there)]) if name in there]
 
 
 def on_site(contents: list) -> Iterator[Any]:
@@ -192,10 +193,15 @@ def on_site(contents: list) -> Iterator[Any]:
             yield item
 
 
+def is_study(item: Any) -> bool:
+    """Whether an entry is the section on the study."""
+    return isinstance(item, dict) and item["section"] == "The study"
+
+
 def is_for_users(item: Any) -> bool:
     """Whether an entry belongs to the part for those who use the project."""
     first = item["contents"][0] if isinstance(item, dict) else item
-    return str(first).startswith(("start.", "tutorials/", "explore/"))
+    return is_study(item) or str(first).startswith(("start.", "tutorials/", "explore/"))
 
 
 def sidebars() -> list[dict]:
@@ -204,12 +210,14 @@ def sidebars() -> list[dict]:
     entries = list(on_site(listed))
     pages = [name for name in manual() if name not in TO_CHANGE]
     use = ["index.md", *(item for item in entries if is_for_users(item))]
-    use[3:3] = [{"section": "Manual", "contents": pages}, {"section": "Method and results", "contents": [*REPORTS]}]
+    study = next(filter(is_study, entries))
+    study["contents"] = [*REPORTS, *study["contents"]]
+    use.insert(use.index(study) + 1, {"section": "Manual", "contents": pages})
     change = [*TO_CHANGE, *(item for item in entries if not is_for_users(item))]
     look = {"style": "floating", "collapse-level": 1}
     return [
-        {"id": "use", "title": "Use it", "contents": [*use, "docs/changelog.md"]} | look,
-        {"id": "change", "title": "Change it", "contents": change} | look,
+        {"id": "use", "title": "User guide", "contents": [*use, "docs/changelog.md"]} | look,
+        {"id": "change", "title": "Developer guide", "contents": change} | look,
     ]
 
 

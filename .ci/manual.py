@@ -1,7 +1,7 @@
 """The pages under docs/ and what they are held to.
 
     manual.py          what is wrong: generated parts that are out of date, commands that do not parse
-    manual.py write    write the generated parts anew
+    manual.py write    regenerate the generated parts
 
 A generated part stands between `<!-- generated: NAME -->` and `<!-- end -->`; PARTS has a function for each name."""
 
@@ -16,7 +16,6 @@ from pathlib import Path
 from typing import Any
 
 import typer
-import yaml
 from pydantic import BaseModel
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -58,7 +57,7 @@ def default_of(parameter: Any) -> str:
     """The default as a reader would type it."""
     value = parameter.default
     if parameter.required:
-        return "needed"
+        return "required"
     if value is None or value is False or callable(value) or "UNSET" in repr(value) or value == []:
         return ""
     return code(value)
@@ -78,18 +77,27 @@ def parameter_row(parameter: Any) -> tuple[str, str, str]:
     return code(" ".join([", ".join(parameter.opts), metavar]).strip()), default_of(parameter), parameter.help or ""
 
 
+def parameter_line(parameter: Any) -> str:
+    """An argument or option as an item of a list."""
+    name, default, said = parameter_row(parameter)
+    note = {"": "", "required": " Required."}.get(default, f" Default: {default}.")
+    return f"- {name}: {said}{note}"
+
+
 def command_text(name: str, command: Any) -> str:
     """A command's section."""
     said, *examples = re.split(r"\n*\s*\bExamples?:\s*", inspect.cleandoc(command.help or ""), maxsplit=1)
     lines = [line.strip() for line in "".join(examples).splitlines() if line.strip()]
-    rows = [parameter_row(p) for p in command.params if p.name != "help"]
-    parts = [f"### {name}", " ".join(said.split()), "```sh\n" + "\n".join(lines) + "\n```" if lines else ""]
-    return "\n\n".join([*filter(None, parts), table(("option", "default", "meaning"), rows) if rows else ""]).strip()
+    options = "\n".join(parameter_line(parameter) for parameter in command.params if parameter.name != "help")
+    parts = [f"## {name}", " ".join(said.split()), "```sh\n" + "\n".join(lines) + "\n```" if lines else "", options]
+    return "\n\n".join(filter(None, parts))
 
 
 def commands() -> str:
-    """All commands."""
-    return "\n\n".join(command_text(name, command) for name, command in walk(COMMANDS, "rscd"))
+    """All commands, after a line of links to them."""
+    found = dict(walk(COMMANDS, "rscd"))
+    links = ", ".join(f"[{name.removeprefix('rscd ')}](#{name.replace(' ', '-')})" for name in found)
+    return "\n\n".join([f"Commands: {links}.", *(command_text(*item) for item in found.items())])
 
 
 # Configuration
@@ -101,8 +109,7 @@ def type_of(field: Any) -> str:
     choices = re.match(r"typing\.Literal\[(.*)\]$", shown)
     if choices:
         return ", ".join(code(word) for word in re.findall(r"'([^']*)'", choices[1]))
-    names = {"str": "text", "Path": "path", "int": "whole number", "float": "number", "bool": "true, false"}
-    words = [names.get(word.rpartition(".")[2], word) for word in shown.split(" | ")]
+    words = ["path" if word.endswith("Path") else word for word in shown.split(" | ")]
     return " or ".join("none" if word == "None" else word + limits(field) for word in words)
 
 
@@ -138,7 +145,7 @@ def keys(half: type[BaseModel], subject: str = "") -> str:
         elif (found := re.match(r"    (\w+): .*Field\(", line)) and (field := half.model_fields.get(found[1])):
             rows = list(groups.values())[-1]
             rows.append((code(found[1]), type_of(field), default_value(field.default), field.description or ""))
-    head = ("key", "value", "default", "meaning")
+    head = ("key", "type", "default", "description")
     return "\n\n".join(
         f"{f'### {name.capitalize()}' if name else ''}\n\n{table(head, rows)}".strip()
         for name, rows in groups.items()
@@ -157,10 +164,10 @@ def files_of(folder: str) -> str:
             else ""
         )
         rows.append((f"[`{path.name}`](../config/{folder}/{path.name})", said))
-    return table(("file", "what it is"), rows)
+    return table(("file", "description"), rows)
 
 
-# Cluster, notebooks, benches
+# Cluster and benchmarks
 
 
 def scripts() -> str:
@@ -171,36 +178,16 @@ def scripts() -> str:
         if "nodes" in asks:
             gpus = asks.get("gpus-per-node", "none").replace(":", " × ")
             rows.append((code(f"slurm/{path.name}"), asks["nodes"], asks["ntasks-per-node"], gpus, asks["time"]))
-    return table(("script", "nodes", "workers a node", "GPUs a node", "time limit"), rows)
-
-
-def notebooks() -> str:
-    """The notebooks in reading order, with what each says of itself."""
-    contents = yaml.safe_load((ROOT / "nbs" / "sidebar.yml").read_text())["website"]["sidebar"]["contents"]
-    parts = []
-    for section in (item for item in contents if isinstance(item, dict)):
-        rows = [
-            (f"[{name.removesuffix('.ipynb')}](../nbs/{name})", summary(ROOT / "nbs" / name))
-            for name in section["contents"]
-        ]
-        parts.append(f"### {section['section']}\n\n{table(('notebook', 'about'), rows)}")
-    return "\n\n".join(parts)
-
-
-def summary(path: Path) -> str:
-    """The line below a notebook's title, or else the title."""
-    text = "".join("".join(cell["source"]) + "\n" for cell in json.loads(path.read_text())["cells"][:2])
-    found = re.search(r"^> (.+)$", text, re.M) or re.search(r"^# (.+)$", text, re.M)
-    return found[1] if found else ""
+    return table(("script", "nodes", "workers per node", "GPUs per node", "time limit"), rows)
 
 
 SCRIPT = "GossipDataParallel int2"  # its benches have a table of their own
 STEPS = {  # methods of network benches, as the table of steps calls them
-    "compute only": "computing alone",
+    "compute only": "compute only",
     "DDP": "All-Reduce",
-    "DDP PowerSGD 4": "PowerSGD 4",
-    "Gossip int2": "Gossip int2",
-    "Gossip int2 ATC": "Gossip int2 ATC",
+    "DDP PowerSGD 4": "PowerSGD",
+    "Gossip int2": "gossip, `awc`",
+    "Gossip int2 ATC": "gossip, `atc`",
 }
 
 
@@ -217,7 +204,7 @@ def steps() -> str:
     networks = [record for record in benches if SCRIPT not in record["methods"] and "machines" not in record]
     rows: dict[tuple[str, ...], tuple[str, ...]] = {}
     for record in sorted(networks, key=lambda record: -max(row["block"] for row in record["rows"])):
-        late = f", one {record['straggle']:g} s late" if record["straggle"] else ""
+        late = f", {record['straggle']:g} s straggler" if record["straggle"] else ""
         timed = network_table(record)
         for mbit in map(float, timed["mbit"].unique()):
             mine = timed[timed["mbit"] == mbit]
@@ -227,13 +214,13 @@ def steps() -> str:
     timed_ones = [k for k in range(len(STEPS)) if any(cells[k] for cells in rows.values())]
     names = [list(STEPS.values())[k] for k in timed_ones]
     lines = [(*setting, *(cells[k] for k in timed_ones)) for setting, cells in rows.items()]
-    return table(("network", "workers", "speed", *names), lines)
+    return table(("model", "workers", "bandwidth", *names), lines)
 
 
 IN_SCRIPT = {  # as STEPS, for those who train in a script of their own
-    "DDP": "DDP",
-    "DDP bf16": "DDP, bf16",
-    "DDP PowerSGD 4": "DDP, PowerSGD 4",
+    "DDP": "All-Reduce",
+    "DDP bf16": "All-Reduce, bf16",
+    "DDP PowerSGD 4": "PowerSGD",
     "decent-dp one-peer-exp": "decent-dp",
     "GossipDataParallel fp32": "gossip, fp32",
     "GossipDataParallel int2": "gossip, int2",
@@ -255,7 +242,7 @@ def in_script() -> str:
             alone = f"{mine['seconds']['compute only']:.2f} s"
             ratios = [f"{mine['ratio'][name]:.2f}" if name in mine.index else "" for name in IN_SCRIPT]
             rows.append((record["model"], rate_name(mbit), alone, *ratios))
-    return table(("model", "speed", "computing alone", *IN_SCRIPT.values()), rows)
+    return table(("model", "bandwidth", "compute time", *IN_SCRIPT.values()), rows)
 
 
 INSIDE = "DDP inside machines"  # and nothing between them: what the others are compared with
@@ -273,7 +260,7 @@ def between_machines() -> str:
 
     records = [record for record in bench_records().values() if INSIDE in record.get("methods", {})]
     alone = [step_seconds(record, record["rows"][0]["mbit"])[INSIDE] for record in records]
-    rows = [(f"{INSIDE}, nothing between", *(f"{seconds:.2f} s" for seconds in alone))]
+    rows = [("All-Reduce within machines", *(f"{seconds:.2f} s" for seconds in alone))]
     for name, label in BETWEEN.items():
         cells = []
         for record in records:
@@ -291,8 +278,8 @@ def loaders() -> str:
     speeds: dict[str, list[float]] = {}
     for row in bench_records()["loader"]["rows"]:
         speeds.setdefault(row["loader"], []).append(row["images_per_s"])
-    shown = {"DALI": "DALI", "torchvision": "torchvision", "Pillow": "Pillow", "decode only": "decoding alone"}
-    return table(("loader", "images a second"), [(name, f"{median(speeds[key]):.0f}") for key, name in shown.items()])
+    shown = {"DALI": "DALI", "torchvision": "torchvision", "Pillow": "Pillow", "decode only": "decoding only"}
+    return table(("loader", "images per second"), [(name, f"{median(speeds[key]):.0f}") for key, name in shown.items()])
 
 
 def network_command(record: dict[str, Any]) -> str:
@@ -313,39 +300,24 @@ def benches() -> str:
     for path in sorted((ROOT / "config" / "study").glob("*.toml")):
         for name, arguments in tomllib.loads(path.read_text()).get("benches", {}).items():
             commands.setdefault(name, shlex.join(["rscd", "bench", *arguments]))
-    parts = []
+    by_machine: dict[str, list[str]] = {}
     for name, record in bench_records().items():
-        machine = record.get("gpu") or record.get("processor") or "processor not recorded"
-        about = f"{record['cpus']} cores ({machine}), torch {record['versions']['torch']}, {record['started'][:10]}"
-        command = commands.get(name) or network_command(record)
-        parts.append(f"**[{name}](../reports/records/bench/{name}.json)**: {about}\n\n```sh\n{command}\n```")
-    return "\n\n".join(parts)
+        machine = record.get("gpu") or record.get("processor") or "CPU not recorded"
+        about = f"On {record['cpus']} cores ({machine}) with torch {record['versions']['torch']}:"
+        by_machine.setdefault(about, []).append(f"{commands.get(name) or network_command(record)}  # {name}.json")
+    return "\n\n".join("\n".join([about, "", "```sh", *lines, "```"]) for about, lines in by_machine.items())
 
 
-# Overviews
-
-
-def first_sentence(command: Any) -> str:
-    """What a command does."""
-    return re.split(r"(?<=\w[.?]) |\n", inspect.cleandoc(command.help or ""), maxsplit=1)[0]
-
-
-def overview() -> str:
-    """All commands with what they do."""
-    rows = [
-        (f"[`{name}`](#{name.replace(' ', '-')})", first_sentence(command)) for name, command in walk(COMMANDS, "rscd")
-    ]
-    return table(("command", "what it does"), rows)
+# Makefile
 
 
 def targets() -> str:
     """The Makefile's targets."""
     found = re.findall(r"^([a-z-]+):.*## (.*)$", (ROOT / "Makefile").read_text(), re.M)
-    return table(("target", "what it does"), [(f"`make {name}`", said) for name, said in found])
+    return table(("target", "description"), [(f"`make {name}`", said) for name, said in found])
 
 
 PARTS: dict[str, Callable[[], str]] = {
-    "overview": overview,
     "commands": commands,
     "targets": targets,
     "data keys": lambda: keys(DataConfig),
@@ -354,7 +326,6 @@ PARTS: dict[str, Callable[[], str]] = {
     "method files": lambda: files_of("train/methods"),
     "data files": lambda: files_of("data"),
     "scripts": scripts,
-    "notebooks": notebooks,
     "steps": steps,
     "in script": in_script,
     "between machines": between_machines,
