@@ -100,6 +100,20 @@ def wrap_ddp_init(kind: type, around: Callable) -> None:
     _wrap(kind, "__init__", around)
 
 
+def wrap_ddp_post_forward(around: Callable) -> None:
+    "Have torch's own DistributedDataParallel call `around(post_forward, model, output)` after each forward pass."
+    import torch
+    from torch.nn.parallel import DistributedDataParallel
+
+    _wrap(DistributedDataParallel, "_post_forward", around)
+    replace_ddp_members({"_post_forward": torch.compiler.disable(DistributedDataParallel._post_forward)})
+
+
+def wrap_collective(name: str, around: Callable) -> None:
+    "Have a function of `torch.distributed`, such as all_reduce, call `around(function, ...)`."
+    _wrap(import_module("torch.distributed"), name, around)
+
+
 def wrap_start_processes(around: Callable) -> None:
     "Have `torch.multiprocessing.spawn` and `start_processes` call `around(start_processes, ...)`."
     for module in ("torch.multiprocessing.spawn", "torch.multiprocessing"):
