@@ -33,6 +33,7 @@ from loguru import logger
 
 from .config import load_config, read_config, simulation_overrides
 from .core import Stopped, UserError, check_folder, cores, expand, parse_network
+from .exports import warn_if_not_exported
 from .jobs.processes import Unfailing, start_forkserver
 
 # %% ../nbs/80_cli.ipynb #6ccb5f03
@@ -149,8 +150,11 @@ def split_command(
     seed: Annotated[int, typer.Option(help="Random seed.", min=0)] = 0,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Print the plan; write nothing.")] = False,
     labels: Annotated[Optional[Path], typer.Option(parser=expand, metavar="FILE", help="CSV file with the columns file, class and optionally split.")] = None,
+    columns: Annotated[Optional[str], typer.Option(metavar="FILE,CLASS[,SPLIT]", help="Columns of --labels, by header or number (from 1).")] = None,
+    encoding: Annotated[Optional[str], typer.Option(metavar="NAME", help="Encoding of --labels, e.g. gbk or cp1251.")] = None,
+    classes: Annotated[Optional[str], typer.Option(metavar="NAMES", help="Comma-separated folders or labels that are classes, or all.")] = None,
 ):
-    """Split images into train/ and val/. Images taken together stay in one split.
+    """Split images into train/ and val/. Keeps bursts and clips together where possible, and prints how it read the input.
 
     Examples:
 
@@ -160,7 +164,8 @@ def split_command(
     """
     from rscd_nb.data.split import split_photographs
 
-    split_photographs(path, val, seed, out, move, dry_run, print, labels)
+    names = lambda text: [name.strip() for name in text.split(",")] if text else []
+    split_photographs(path, val, seed, out, move, dry_run, print, labels, encoding, names(columns), names(classes))
 
 # %% ../nbs/80_cli.ipynb #9e6eedc6
 @app.command()
@@ -201,6 +206,7 @@ def train(
     from rscd_nb.jobs.meet import check_training_together, errand_of_training, settings_for_machines
     from rscd_nb.jobs.together import together
     from rscd_nb.jobs.netlab import train_in_network
+    from rscd_nb.data.class_folders import warn_if_split_is_stale
     from rscd_nb.data.stand_in import write_missing
     from rscd_nb.training.train import check_training
     from rscd_nb.jobs.sweep import load_sweep
@@ -239,6 +245,8 @@ def train(
         workers = cfg.train.simulate or nproc
         check_training(cfg.train, workers, workers)  # a mistake is told before images are written
         write_missing(cfg.data.root)
+    if cluster is None or cluster.node == 0:
+        warn_if_split_is_stale(cfg.data.root)
     start = lambda here: launch(cfg, nproc, runs, restarts, cluster=here or cluster)
     if network:
         run_dir = train_in_network(cfg, nproc, runs, network, restarts)
@@ -255,7 +263,7 @@ def run_command(
     module: Annotated[bool, typer.Option("-m", help="SCRIPT is a module.")] = False,
     nproc: Annotated[Optional[int], typer.Option(metavar="N", help="Workers per machine (default: one per GPU, or 4).", min=1)] = None,
     ddp: Annotated[bool, typer.Option("--ddp", help="Keep DDP, as a baseline.")] = False,
-    save_mean: Annotated[Optional[Path], typer.Option(parser=expand, metavar="FILE", help="Save the averaged model's state_dict at the end.")] = None,
+    save_mean: Annotated[Optional[Path], typer.Option(parser=expand, metavar="FILE", help="Save the averaged model's state_dict at the end, without frozen weights if they are most of the model.")] = None,
     starts_workers: Annotated[bool, typer.Option("--starts-workers", help="The script spawns its workers with torch.multiprocessing.")] = False,
     compression: Annotated[Optional[str], typer.Option("--compression", "--wire", metavar="FORMAT", help="fp32, bf16, int8, int4, int2 (default), lowrank or FILE.py:CLASS.")] = None,
     compression_rank: Annotated[Optional[int], typer.Option("--compression-rank", "--wire-rank", metavar="N", help="Rank for lowrank and powersgd.", min=1)] = None,
@@ -300,7 +308,7 @@ def run_command(
     from rscd_nb.jobs.together import together
 
     start = lambda cluster: run_script(words, nproc or workers_here(), plan.gossip, save_mean or "", starts_workers, cluster, method or "", plan.ddp_options)
-    errand = lambda: errand_of_script(words, machines, nproc or workers_here(), {"--method": plan.name, **given})
+    errand = lambda: errand_of_script(words, machines, nproc or workers_here(), {"--method": plan.name, "--save-mean": "set" if save_mean else "not set", **given})
     for line in together(start, machines, meet, errand, partial(check_script_together, plan.gossip or {}), timeout=timeout or 600, resumes=resumes):
         print(f"rscd run: {line}")
 
@@ -360,6 +368,7 @@ def sweep_command(
     rscd sweep config/sweep/study.toml --slurm slurm/8xA40.sh -A PROJECT -- --partition=gpu --time=2:00:00
     """
     from rscd_nb.analysis.report import write_reports
+    from rscd_nb.data.class_folders import warn_if_split_is_stale
     from rscd_nb.data.stand_in import write_missing
     from rscd_nb.jobs.sweep import SomeFailed, finished, load_sweep, run_in_turn, run_side_by_side, submit, workers_of
 
@@ -388,6 +397,7 @@ def sweep_command(
         return print(submit(this, todo, slurm, runs, report, account, options or ()) if todo else f"all {len(this)} runs have finished; nothing is submitted")
     for root in {cfg.data.root for cfg in this.configs}:
         write_missing(root)
+        warn_if_split_is_stale(root)
     this.check_data(nproc)
     check_folder(runs, "--runs")
     check_folder(report, "--report")
@@ -409,7 +419,7 @@ def sweep_command(
 def quickstart_command(
     runs: Annotated[Path, typer.Option(parser=expand, help="Folder of runs.")] = Path("runs"),
 ):
-    """Compare All-Reduce, decent-dp and gossip on synthetic images. Runs config/sweep/quickstart.toml on an emulated slow link, or predicts the times. Skips finished runs.
+    """Train All-Reduce, decent-dp and gossip on generated images over an emulated slow link, and plot the result.
 
     Example: rscd quickstart
     """
@@ -702,6 +712,9 @@ def environment():
         print(f"{name:19} {value}")
 
 # %% ../nbs/80_cli.ipynb #48326528
+_TRAINING = ("train", "sweep", "quickstart", "study", "run", "compare", "bench")
+
+
 def main() -> None:
     """The `rscd` program. It ends with 0, 1 (a run failed), 2 (a mistake to mend), 75 (stopped as asked; the same command goes on) or 76 (a worker died, and no restart helped)."""
     os.environ["MPLBACKEND"] = "agg"  # pictures go to files; an IDE's backend may not be there
@@ -714,6 +727,8 @@ def main() -> None:
     is_news = lambda line: not line["extra"].get("is_repeated") or line["level"].name != "INFO" or line["message"].startswith("waiting")
     logger.add(Unfailing(sys.stderr), format="{message}", level="INFO", filter=is_news)
     try:
+        if sys.argv[1:2] and sys.argv[1] in _TRAINING and not int(os.environ.get("SLURM_NODEID", 0)):
+            warn_if_not_exported()
         app(prog_name="rscd")
     except (UserError, RunFailed, Stopped) as e:
         code = _complain(e, exit_code(e))
