@@ -22,7 +22,7 @@ from ..core import UserError
 from .class_names import ALL
 from .dataset import for_all_files, opener_in, photographs_among, visible_entries, walk_files
 from .file_names import split_named, split_of
-from .images import Look, is_named_image
+from .images import CONVERTIBLE, Look, is_named_image
 from .labels import counted, listed
 from .twins import stem_of
 
@@ -149,7 +149,7 @@ class Changes:
             "in the class folders but in no split": self.added,
             "with another class in the split": self.relabeled,
             "in a split but no longer in the class folders": self.removed,
-            "in other folders, which training does not read": self.outside,
+            "outside the splits, which training does not read": self.outside,
         }
         found = [f"{counted(len(some), 'image')} {what}, such as {some[0]!r}" for what, some in kinds.items() if some]
         text = f"{root} has {', and '.join(found)}" * bool(found)
@@ -163,6 +163,17 @@ def _looks(root: Path, paths: Sequence[str]) -> list[Look]:
     return for_all_files(import_module("rscd_nb.data.dataset").look_at_files, root, paths, "comparing images")
 
 
+def _is_image(look: Look) -> bool:
+    return not look.problem or look.problem.endswith(CONVERTIBLE)
+
+
+def _loose_originals(root: Path, splits: Sequence[str]) -> dict[str, int]:
+    "The sizes of the images directly in a dataset, if it was split from them with a labels file."
+    loose = {e.name: e.stat().st_size for e in visible_entries(root) if is_named_image(e.name) and e.is_file()}
+    folders = [root / split / name for split in splits for name in subfolders(root / split)] if loose else []
+    return loose if any((folder / name).exists() for name in list(loose)[:100] for folder in folders) else {}
+
+
 def _sizes(root: Path, folders: Collection[str]) -> dict[str, int]:
     return {path: os.path.getsize(root / path) for path in files_below(root, folders) if os.path.isfile(root / path)}
 
@@ -174,10 +185,11 @@ def changes_since_split(
     "Compare the folders beside the splits with the splits."
     splits = [name for name in subfolders(root) if split_named(name)]
     others = [name for name in subfolders(root) if name not in splits]
-    classes = {name for split in splits for name in subfolders(root / split)} if others else set()
+    loose = _loose_originals(root, splits) if everywhere else {}
+    classes = {name for split in splits for name in subfolders(root / split)} if others or loose else set()
     if not classes or not (everywhere or classes.intersection(others)):
         return Changes()
-    inside, beside = _sizes(root, splits), _sizes(root, others)
+    inside, beside = _sizes(root, splits), _sizes(root, others) | loose
     placed = {(path.partition("/")[2], size) for path, size in inside.items()}
     names = {name for name, _ in placed}
     differing = [path for path, size in beside.items() if (path, size) not in placed]
@@ -187,7 +199,7 @@ def changes_since_split(
     for path, look in zip(candidates, _looks(root, candidates)):
         labels.setdefault((look.bytes, look.print), set()).add(top_folder(path.partition("/")[2]))
     looks = _looks(root, differing)
-    content = {path: (look.bytes, look.print) for path, look in zip(differing, looks) if not look.problem}
+    content = {path: (look.bytes, look.print) for path, look in zip(differing, looks) if _is_image(look)}
     stems = {stem_of(name) for name in names}
     images = [differing[k] for k in photographs_among(differing, looks, opener_in(root))[0] if differing[k] in content]
     images = [path for path in images if path in names or stem_of(path) not in stems]  # not a second format
