@@ -31,7 +31,7 @@ LONGEST = (  # begin first, so that no core is idle at the end; each of xdist's 
     "slow/compare",
     "slow/stored",
     "reports",
-    "46_export",
+    "inference/export",
     "gossip",
     "data_parallel",
     "process_group",

@@ -43,8 +43,6 @@ website:
           - data/twins.ipynb
           - data/layouts.ipynb
           - data/12_dataset.ipynb
-          - data/ground_truth.ipynb
-          - data/found.ipynb
           - data/lettering.ipynb
           - data/13_partition.ipynb
           - data/14_archives.ipynb
@@ -108,13 +106,15 @@ website:
           - training/47_metrics.ipynb
       - section: Inference
         contents:
-          - training/45_classifier.ipynb
-          - training/46_export.ipynb
-          - training/47_mistakes.ipynb
-          - training/photo_map.ipynb
-          - training/photo_page.ipynb
-          - training/workbook.ipynb
-          - training/48_photographs.ipynb
+          - inference/classifier.ipynb
+          - inference/found.ipynb
+          - inference/ground_truth.ipynb
+          - inference/export.ipynb
+          - inference/mistakes.ipynb
+          - inference/photo_map.ipynb
+          - inference/photo_page.ipynb
+          - inference/workbook.ipynb
+          - inference/classify.ipynb
       - section: Launching and jobs
         contents:
           - jobs/50_cluster.ipynb

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from rscd_nb.distributed.data_parallel import GossipDataParallel as GossipDataParallel
     from rscd_nb.distributed.methods import parallelize as parallelize
-    from rscd_nb.training.classifier import load_classifier as load_classifier
+    from rscd_nb.inference.classifier import load_classifier as load_classifier
 
 
 def __getattr__(name: str) -> Any:
@@ -32,7 +32,7 @@ def __getattr__(name: str) -> Any:
 
         return parallelize
     if name == "load_classifier":
-        from rscd_nb.training.classifier import load_classifier
+        from rscd_nb.inference.classifier import load_classifier
 
         return load_classifier
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
@@ -54,27 +54,36 @@ _HOMES = {
     for package, modules in _PACKAGES.items()
     for module in modules.split()
 }
-_MOVED = {  # earlier modules of `distributed`, and their places
-    "allreduce": "algorithms.allreduce",
-    "decentdp": "algorithms.decentdp",
-    "diloco": "algorithms.diloco",
-    "exchange": "distributed.transport",
-    "gossip": "algorithms.gossip",
-    "gradients": "distributed.collectives",
-    "loops": "distributed.kernels",
-    "machines": "distributed.transport",
-    "memory": "distributed.process_group",
-    "oracle": "algorithms.reference",
-    "parallel": "algorithms.strategy",
-    "powersgd": "distributed.methods",
-    "simulate": "algorithms.simulate",
-    "steps": "distributed.loop_monitor",
-    "strategies": "algorithms.registry",
-    "weights": "distributed.bucket",
-    "wire": "distributed.compression",
-    "world": "distributed.process_group",
+_MOVED = {  # released modules, and their present places
+    "data.found": "inference.found",
+    "data.ground_truth": "inference.ground_truth",
+    "distributed.allreduce": "algorithms.allreduce",
+    "distributed.decentdp": "algorithms.decentdp",
+    "distributed.diloco": "algorithms.diloco",
+    "distributed.exchange": "distributed.transport",
+    "distributed.gossip": "algorithms.gossip",
+    "distributed.gradients": "distributed.collectives",
+    "distributed.loops": "distributed.kernels",
+    "distributed.machines": "distributed.transport",
+    "distributed.memory": "distributed.process_group",
+    "distributed.oracle": "algorithms.reference",
+    "distributed.parallel": "algorithms.strategy",
+    "distributed.powersgd": "distributed.methods",
+    "distributed.simulate": "algorithms.simulate",
+    "distributed.steps": "distributed.loop_monitor",
+    "distributed.strategies": "algorithms.registry",
+    "distributed.weights": "distributed.bucket",
+    "distributed.wire": "distributed.compression",
+    "distributed.world": "distributed.process_group",
+    "training.classifier": "inference.classifier",
+    "training.export": "inference.export",
+    "training.mistakes": "inference.mistakes",
+    "training.photo_map": "inference.photo_map",
+    "training.photo_page": "inference.photo_page",
+    "training.photographs": "inference.classify",
+    "training.workbook": "inference.workbook",
 }
-_HOMES |= {f"{__name__}.distributed.{old}": f"{__name__}.{new}" for old, new in _MOVED.items()}
+_HOMES |= {f"{__name__}.{old}": f"{__name__}.{new}" for old, new in _MOVED.items()}
 _HOMES |= {  # these have left their package
     f"{__name__}.analysis.{module}": f"{__name__}._released.analysis.{module}"
     for module in _PACKAGES["_released.analysis"].split()

@@ -544,12 +544,12 @@ def classify_command(
     if serve or address:
         if photographs or csv or wrong or page:
             raise UserError("--serve takes images through its page; omit all other arguments except --address and --runs.")
-        from rscd_nb.training.photo_page import serve as serve_page
+        from rscd_nb.inference.photo_page import serve as serve_page
 
         return serve_page(run, runs, address)
     if not photographs:
         raise UserError("name images or folders after the run, or add --serve for an upload page.")
-    from rscd_nb.training.photographs import classify
+    from rscd_nb.inference.classify import classify
 
     if not classify(run, photographs, csv, sheet if wrong else None, runs, print, page):
         raise typer.Exit(1)
@@ -566,7 +566,7 @@ def export_command(
 
     Example: rscd export latest --to onnx
     """
-    from rscd_nb.training.export import export
+    from rscd_nb.inference.export import export
 
     print(f"weights, classes and preprocessing are in {export(run, to, out, runs)}")
 

@@ -8,7 +8,7 @@ import rscd_nb
 
 PACKAGE = Path(rscd_nb.__file__).parent
 # "": rscd_nb itself
-FLOORS = ("", "data", "models", "distributed", "algorithms", "training", "jobs", "benchmarks", "analysis")
+FLOORS = ("", "data", "models", "distributed", "algorithms", "training", "inference", "jobs", "benchmarks", "analysis")
 TOP = {
     "__init__",
     "_modidx",

@@ -15,13 +15,13 @@ from .runs import Run
 from .words import plain
 from ..core import UserError
 from ..data.dataset import read_dataset
+from ..inference.mistakes import Mistake, mistakes_sheet, names_not_drawn
 from ..methods import in_words
-from ..training.mistakes import Mistake, mistakes_sheet, names_not_drawn
 
 # %% ../../nbs/analysis/74_mistakes.ipynb #74c9a163
 def _astray(run: Run, folder: Path, most: int) -> list[Mistake]:
     "Validation photographs that a run's model gets wrong; none if the images are others now."
-    from rscd_nb.training.classifier import load_classifier  # torch, which most reports need not wait for
+    from rscd_nb.inference.classifier import load_classifier  # torch, which most reports need not wait for
 
     home = folder.absolute().parents[1]  # a data folder may have been named from there
     data, record = read_dataset(home / run.record["config"]["data"]["root"], on_bad_image="skip"), run.record

@@ -6,8 +6,8 @@ import unittest
 from kept import config_of, run_in, unpack
 
 from rscd_nb.analysis.report import write_reports
+from rscd_nb.inference.classifier import load_classifier
 from rscd_nb.jobs.launch import launch
-from rscd_nb.training.classifier import load_classifier
 
 PROMISED = "507069c"  # the release whose records' keys stay
 

@@ -16,10 +16,10 @@ from PIL import Image
 from playwright.sync_api import Page, expect, sync_playwright
 
 from rscd_nb.config import Config, TrainConfig
+from rscd_nb.inference.classifier import Answer
+from rscd_nb.inference.photo_map import PhotoMap
 from rscd_nb.models.model import make_model
 from rscd_nb.training.checkpoint import save_model
-from rscd_nb.training.classifier import Answer
-from rscd_nb.training.photo_map import PhotoMap
 
 CHROMIUM = {"executable_path": "/usr/bin/chromium", "args": ["--no-sandbox", "--disable-gpu"]}
 WIDE, NARROW = {"width": 1200, "height": 760}, {"width": 390, "height": 780}
