@@ -78,7 +78,8 @@ def run_agent(
     for name in ("torch.distributed.elastic", "torch.distributed.elastic.agent.server.api"):
         logging.getLogger(name).setLevel(logging.CRITICAL)  # its tables repeat what the worker has said
     meet = cluster.rendezvous(120 if cluster.ready else 3600) if cluster else {"min_nodes": 1, "max_nodes": 1, "rdzv_backend": "c10d", "local_addr": "localhost", "run_id": f"rscd-{os.getpid()}"}
-    meet |= {"signals_to_handle": signals}
+    is_nohup = signal.SIGHUP not in stop_signals()  # then it stays ignored, and workers inherit that
+    meet |= {"signals_to_handle": ",".join(name for name in signals.split(",") if not (is_nohup and name == "SIGHUP"))}
     if "shutdown_timeout" in LaunchConfig.__dataclass_fields__:  # after torch 2.11; before always 30
         meet |= {"shutdown_timeout": patience}
     if cluster:
