@@ -12,7 +12,7 @@ __all__ = ['app', 'data_app', 'BENCHES', 'options', 'synthetic', 'check', 'show'
 import sys
 from pathlib import Path
 
-from .signals import be_deaf, end_when_asked
+from .signals import be_deaf, end_when_asked, outlive_terminal
 
 # %% ../nbs/80_cli.ipynb #553631c4
 if Path(sys.argv[0]).name in ("rscd", "cli.py") and sys.argv[1:2] and sys.argv[1] in ("train", "sweep", "quickstart", "study"):
@@ -720,6 +720,7 @@ def main() -> None:
     os.environ["MPLBACKEND"] = "agg"  # pictures go to files; an IDE's backend may not be there
     from rscd_nb.jobs.outcome import RunFailed, exit_code
 
+    outlive_terminal()
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, TextIOWrapper):
             stream.reconfigure(errors="replace")  # what the terminal's encoding lacks is shown as "?"
