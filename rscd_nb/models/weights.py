@@ -45,7 +45,7 @@ def _download(
         except RepositoryNotFoundError:
             why = "is neither a local file nor a public model on Hugging Face; check the spelling"
         except EntryNotFoundError:
-            why = "has no model.safetensors on Hugging Face; choose another, or download its weights and give the file's path"
+            why = "has no model.safetensors on Hugging Face; choose another, or download its weights and name the file"
         except Exception as e:  # of the name, the connection, the server or the disk
             reason = str(e).partition("\n")[0].rstrip(".") or type(e).__name__
             why = f"cannot be downloaded ({reason}); check the name, or give a local file"

@@ -144,7 +144,9 @@ def _picture_of(pixels: np.ndarray | Tensor) -> Image.Image:  # raises UserError
         levels = levels[:, :, 0]
     is_picture = levels.ndim == 2 or levels.ndim == 3 and levels.shape[2] in (3, 4)
     if not (is_picture and levels.size and levels.dtype.kind in "biuf"):
-        raise UserError(f"an array of shape {pixels.shape} and {pixels.dtype} is not an image; give (height, width, 3).")
+        raise UserError(
+            f"an array of shape {pixels.shape} and {pixels.dtype} is not an image; give (height, width, 3)."
+        )
     if levels.dtype.kind == "f":  # from 0 to 1, or to 255
         levels = np.nan_to_num(levels)
         low, high = levels.min(), levels.max()
@@ -294,9 +296,7 @@ class Classifier:
             except Exception as error:  # a decoder meets anything in files
                 why = f"; {error}" * isinstance(error, ValueError)
                 missing = "HEIF" in problem and find_spec("pillow_heif") is None
-                return Answer(
-                    path, {}, problem + ("; to read it: pip install 'rscd-nb[heic]'" if missing else why)
-                )
+                return Answer(path, {}, problem + ("; to read it: pip install 'rscd-nb[heic]'" if missing else why))
         shares, strange = next(self._judged(image[None], top))
         return Answer(path, shares, turned=bool(images.turned[position]), is_outlier=strange)
 

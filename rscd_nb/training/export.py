@@ -32,9 +32,7 @@ from .classifier import Classifier, find_run, load_classifier
 def _need(to: str, *modules: str) -> None:  # raises UserError
     "See that libraries are installed."
     if missing := [module for module in modules if find_spec(module) is None]:
-        raise UserError(
-            f"--to {to} needs {' and '.join(missing)}; install with: pip install 'rscd-nb[export]'"
-        )
+        raise UserError(f"--to {to} needs {' and '.join(missing)}; install with: pip install 'rscd-nb[export]'")
 
 
 def _example(height: int = 150, width: int = 201) -> Tensor:  # (2, 3, height, width) uint8

@@ -187,9 +187,7 @@ def rejoin(
             assert state is not None
             return restore(parallel, state), False
         if (progress := _from_others(place, parallel, step)) is not None:
-            logger.info(
-                f"the set of machines has changed: resuming from the average of the checkpoints of step {step}"
-            )
+            logger.info(f"the set of machines has changed: resuming from the average of the checkpoints of step {step}")
             return progress, True
     if steps:
         raise UserError(
