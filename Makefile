@@ -6,7 +6,7 @@ RSCD := .venv/bin/rscd
 .PHONY: help quickstart test test-all test-rest test-least test-newest lab slurm-lab reports docs bench clean
 .DELETE_ON_ERROR:
 
-help:  ## what can be made
+help:  ## list the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:[^#]*## /\t/' | expand -t 14
 
 .venv/installed: settings.ini setup.py constraints.txt
@@ -22,19 +22,19 @@ help:  ## what can be made
 	.venv/bin/python .ci/install.py 'dev,$(EXTRAS)'
 	touch $@
 
-quickstart: .venv/installed  ## All-Reduce, decent-dp and gossip once each on generated images, in an emulated slow network: ten minutes with the installation
+quickstart: .venv/installed  ## train All-Reduce, decent-dp and gossip on generated images, over an emulated slow link
 	$(RSCD) quickstart
 
-test: .venv/tests  ## what a change can break in any notebook: minutes; PART=gossip: everything of one notebook
+test: .venv/tests  ## the quick tests; PART=gossip: all tests of one notebook
 	PART='$(PART)' .venv/bin/python .ci/test.py
 
 test-all: .venv/tests  ## every test, once: also Slurm, the browser, benches, tutorials and whole studies
 	.venv/bin/python .ci/test.py all
 
-test-rest: .venv/tests  ## what test-all has and test has not
+test-rest: .venv/tests  ## the tests that `make test` skips
 	.venv/bin/python .ci/test.py rest
 
-test-least:  ## the distributed notebooks with the least versions that settings.ini promises, in .venv-least
+test-least:  ## the distributed notebooks with the oldest supported versions, in .venv-least
 test-newest:  ## the same with the newest versions, in .venv-newest
 test-least test-newest: test-%:
 	$(PYTHON) -m venv .venv-$*
@@ -44,18 +44,18 @@ test-least test-newest: test-%:
 lab: .venv/installed  ## the notebooks in JupyterLab
 	.venv/bin/jupyter lab --LabApp.default_url=/lab/tree/nbs/start.ipynb --LabApp.app_settings_dir=.ci/lab --ContentsManager.pre_save_hook=rscd_nb.lab.before_saving $(if $(filter 0,$(shell id -u)),--allow-root)
 
-slurm-lab: .venv/installed  ## a shell with a Slurm cluster of this machine alone (needs slurm-wlm and munge)
+slurm-lab: .venv/installed  ## a shell with a Slurm cluster on this machine (needs slurm-wlm and munge)
 	.venv/bin/python -m rscd_nb.jobs.slurmlab
 
 reports: .venv/installed  ## the repository's own Method, Results and README, from reports/records
 	$(RSCD) report --runs reports/records --out reports --readme README.md
 
-docs: .venv/tests  ## the documentation site, in _docs; brings Quarto if conda-forge can be reached
+docs: .venv/tests  ## the documentation site, in _docs; installs Quarto from conda-forge
 	.venv/bin/python .ci/docs.py
 
 bench: .venv/installed  ## images per second of each data loader
 	$(RSCD) data synthetic data/synthetic
 	$(RSCD) bench loader data/synthetic
 
-clean:  ## remove what the targets above made, except your runs
-	rm -rf .venv .venv-least .venv-newest data/synthetic data/quickstart data/tutorial data/tutorial_shapes data/tutorial_shapes.png data/tutorial_shapes.toml _docs _proc .pytest_cache
+clean:  ## remove everything that the targets created, except your runs
+	rm -rf .venv .venv-least .venv-newest data/synthetic data/patches data/quickstart data/tutorial data/tutorial_shapes data/tutorial_shapes.png data/tutorial_shapes.toml _docs _proc .pytest_cache

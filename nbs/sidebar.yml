@@ -55,6 +55,7 @@ website:
           - data/labels.ipynb
           - data/split.ipynb
           - data/17_synthetic.ipynb
+          - data/patches.ipynb
           - data/18_stand_in.ipynb
       - section: Models and optimization
         contents:
