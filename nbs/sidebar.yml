@@ -29,6 +29,7 @@ website:
         contents:
           - 00_core.ipynb
           - 00_files.ipynb
+          - exports.ipynb
           - 01_config.ipynb
           - 02_methods.ipynb
           - 04_signals.ipynb
@@ -52,9 +53,16 @@ website:
           - data/16_check.ipynb
           - data/16_jpegs.ipynb
           - data/exif.ipynb
+          - data/tables.ipynb
+          - data/file_names.ipynb
+          - data/columns.ipynb
+          - data/class_names.ipynb
           - data/labels.ipynb
+          - data/class_folders.ipynb
+          - data/sequences.ipynb
           - data/split.ipynb
           - data/17_synthetic.ipynb
+          - data/patches.ipynb
           - data/patches.ipynb
           - data/18_stand_in.ipynb
       - section: Models and optimization
@@ -73,6 +81,7 @@ website:
           - distributed/topology.ipynb
           - distributed/options.ipynb
           - distributed/workers.ipynb
+          - distributed/replicas.ipynb
           - distributed/collectives.ipynb
           - distributed/process_group.ipynb
           - distributed/loop_monitor.ipynb
@@ -83,6 +92,7 @@ website:
           - distributed/methods.ipynb
           - distributed/several_machines.ipynb
           - distributed/other_loops.ipynb
+          - distributed/ddp_parity.ipynb
       - section: Training strategies
         contents:
           - algorithms/strategy.ipynb
@@ -131,13 +141,19 @@ website:
           - jobs/56_meet.ipynb
           - jobs/network_check.ipynb
           - jobs/57_script.ipynb
+          - jobs/traffic.ipynb
+          - jobs/final_model.ipynb
           - jobs/status_line.ipynb
           - jobs/attempt.ipynb
           - jobs/host.ipynb
           - jobs/guest.ipynb
           - jobs/57_together.ipynb
           - jobs/58_run.ipynb
+          - jobs/system_calls.ipynb
+          - jobs/file_changes.ipynb
           - jobs/saved_files.ipynb
+          - jobs/rollback.ipynb
+          - jobs/file_guard.ipynb
           - jobs/trial_recorder.ipynb
           - jobs/verdict.ipynb
           - jobs/trials.ipynb
