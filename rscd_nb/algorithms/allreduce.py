@@ -22,8 +22,8 @@ from .strategy import Parallel, average_
 from ..config import SHARED, TrainConfig
 from ..core import UserError
 from ..distributed.compression import BLOCK, WIRES, Quantized, Wire, in_memory_order, lay_out
+from ..distributed.methods import PowerSGD, powersgd_hook
 from ..distributed.methods import powersgd_bytes as powersgd_bytes
-from ..distributed.methods import powersgd_hook
 from ..distributed.methods import ring_factor as ring_factor
 from ..distributed.process_group import World, keep_group
 from ..models.model import empty_batch
@@ -142,7 +142,7 @@ def _compress(
         ddp.register_comm_hook(None, _bf16_hook)
     if cfg.wire != "lowrank":
         return None
-    state = PowerSGDState(
+    state = PowerSGD(
         None,
         matrix_approximation_rank=cfg.wire_rank,
         start_powerSGD_iter=2 + sync_steps,  # the passes of `_settle_buckets` count
@@ -182,7 +182,7 @@ class AllReduce(Parallel):
             )
         if cfg.second_moment == "sketched":
             raise UserError(
-                "train.second_moment sketched stands in for the mean gradient, which allreduce has; "
+                "train.second_moment sketched approximates the mean gradient, which allreduce has; "
                 "set train.second_moment=local, or train.strategy=gossip."
             )
         if cfg.sync_every > 1 and cfg.sync_epochs and cfg.second_moment == "global":
@@ -198,8 +198,8 @@ class AllReduce(Parallel):
             )
         if cfg.wire in (*ROUNDED, "lowrank") and cfg.precision == "fp16":
             raise UserError(
-                f"train.wire {cfg.wire} with allreduce carries errors from step to step, "
-                "and fp16 scales each step anew; set train.precision to fp32 or bf16."
+                f"train.wire {cfg.wire} with allreduce uses error feedback, which does not support fp16 loss scaling; "
+                "set train.precision to fp32 or bf16."
             )
 
     def __init__(self, model: nn.Module, cfg: TrainConfig, steps_per_epoch: int, world: World):
@@ -207,8 +207,9 @@ class AllReduce(Parallel):
         single = [name for name, p in self.model.named_parameters() if p.requires_grad and not p.ndim]
         if cfg.wire == "lowrank" and single:
             raise UserError(
-                "train.wire lowrank takes no weight without a dimension, "
-                f"such as {single[0]} of train.model {cfg.model}; give it the shape (1,), or choose another wire."
+                "train.wire lowrank does not support scalar parameters, "
+                f"such as {single[0]} of train.model {cfg.model}; "
+                "give it the shape (1,), or choose another compression."
             )
         ids = [world.device.index] if world.device.type == "cuda" else None
         # One bucket for PowerSGD. None is torch's default: BUCKET_MB, and a small first one that is sent early.
@@ -245,8 +246,8 @@ class AllReduce(Parallel):
                 if "finished reduction" not in str(e):
                     raise
                 raise UserError(
-                    f"train.model {self.cfg.model} left out some of its weights in the last step, and DDP waits "
-                    "for the gradients of all; multiply by 0 what it leaves out, or train with strategy gossip."
+                    f"train.model {self.cfg.model} left some of its parameters unused in the last step, and DDP waits "
+                    "for the gradients of all; multiply the unused outputs by 0, or train with strategy gossip."
                 ) from None
 
     def finish(self) -> None:

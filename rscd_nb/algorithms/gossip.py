@@ -119,8 +119,8 @@ class Gossip(Parallel):
             check_compression(cfg.wire, find_wire(cfg.wire), cls._topology_now(cfg, world_size, workers_per_node))
         if cfg.rounds_per_step > 1 and cls is not Gossip and "rounds_per_step" not in cls.supported_options:
             raise UserError(
-                f"train.rounds_per_step {cfg.rounds_per_step}: {cls.__name__} is not known to mix and send several "
-                "times a step; leave it at 1, or name what is right in its `supported_options`."
+                f"train.rounds_per_step {cfg.rounds_per_step}: {cls.__name__} does not declare support for several "
+                "gossip rounds; leave it at 1, or list the values in its `supported_options`."
             )
         if cfg.rounds_per_step > 1 and cfg.order != "atc":
             raise UserError(
@@ -145,8 +145,8 @@ class Gossip(Parallel):
             )
         if cfg.first_moment == "mixed" and cfg.wire in ("int2", "lowrank"):
             raise UserError(
-                f"train.first_moment mixed takes what mixing did for what peers wanted, and train.wire {cfg.wire} errs"
-                " too much for that: runs with int2 diverged; choose int4 or a longer one, or "
+                f"train.first_moment mixed estimates the peers' updates from mixing, and train.wire {cfg.wire} is too "
+                "coarse for that: runs with int2 diverged; choose int4 or more bits, or "
                 "train.first_moment=local."
             )
 
@@ -363,4 +363,4 @@ def _tell_of_machines(sizes: tuple[int, ...]) -> None:
     if len(sizes) > 1:
         logger.info(f"gossip between {len(sizes)} machines with {', '.join(map(str, sizes))} workers")
     else:
-        logger.info("all workers are on one machine: they average gradients, and nobody gossips")
+        logger.info("all workers are on one machine: they use All-Reduce, without gossip")
