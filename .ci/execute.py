@@ -1,6 +1,6 @@
-"""Executes notebooks, so that the site shows what they print and draw. What `make test` skips is skipped here, too.
+"""Executes notebooks, so that the site shows what they print and draw. Of the slow cells, only some figures run.
 
-python .ci/execute.py [NOTEBOOK ...], all by default"""
+python .ci/execute.py [NOTEBOOK ...], by default all but the chapters, whose outputs are committed"""
 
 import os
 import sys
@@ -13,6 +13,18 @@ from nbdev.config import get_config
 
 ROOT = Path(__file__).resolve().parent.parent
 WIDGET = "application/vnd.jupyter.widget-view+json"
+CHAPTERS = (  # committed with their outputs, which .ci/outputs.py writes
+    "nbs/data/pipeline.ipynb",
+    "nbs/models/resnet50.ipynb",
+    "nbs/distributed/data_parallel.ipynb",
+    "nbs/training/train.ipynb",
+    "nbs/experiments/train.ipynb",
+)
+ILLUSTRATED = (  # their text discusses figures that slow cells draw
+    "nbs/data/13_partition.ipynb",
+    "nbs/distributed/compression.ipynb",
+    "nbs/distributed/topology.ipynb",
+)
 
 
 def is_skipped(source: str) -> bool:
@@ -25,11 +37,13 @@ def is_skipped(source: str) -> bool:
 class Client(NotebookClient):
     """Executes a notebook's cells, but for those that tests skip."""
 
+    draws_slow_figures = False  # if so, a cell that shows a figure runs although tests skip it
+
     async def async_execute_cell(
         self, cell: Any, cell_index: int, execution_count: int | None = None, store_history: bool = True
     ) -> Any:
         """One cell, as it was or with its outputs."""
-        if is_skipped(cell.source):
+        if is_skipped(cell.source) and not (self.draws_slow_figures and "plt.show()" in cell.source):
             return cell
         return await super().async_execute_cell(cell, cell_index, execution_count, store_history)
 
@@ -38,7 +52,9 @@ def execute(path: Path, folder: Path) -> None:
     """Execute a notebook in place, as if it lay in a folder. Of panels their pictures stay."""
     notebook = nbformat.read(path, as_version=4)
     resources = {"metadata": {"path": str(folder)}}
-    Client(notebook, timeout=1200, kernel_name="python3", resources=resources, store_widget_state=False).execute()
+    client = Client(notebook, timeout=1200, kernel_name="python3", resources=resources, store_widget_state=False)
+    client.draws_slow_figures = path in {ROOT / name for name in ILLUSTRATED}
+    client.execute()
     for cell in notebook.cells:
         for output in cell.get("outputs", []):
             output.get("data", {}).pop(WIDGET, None)
@@ -48,7 +64,8 @@ def execute(path: Path, folder: Path) -> None:
 def main() -> None:
     """Execute the notebooks that the command line names, or all."""
     os.environ["IN_TEST"] = "1"  # as nbdev_test does: tutorials train anew, in a temporary folder
-    for path in map(Path, sys.argv[1:]) if sys.argv[1:] else sorted((ROOT / "nbs").rglob("*.ipynb")):
+    without_outputs = set((ROOT / "nbs").rglob("*.ipynb")) - {ROOT / name for name in CHAPTERS}
+    for path in map(Path, sys.argv[1:]) if sys.argv[1:] else sorted(without_outputs):
         path = path.resolve()
         if any(part.startswith((".", "_")) for part in path.relative_to(ROOT).parts):
             continue

@@ -83,12 +83,15 @@ def _is_tracked(file: Path) -> bool:
 
 def _strip(notebook: dict, file: Path) -> None:
     "Remove what running a notebook has added to it."
+    outputs = {}
     with suppress(OSError, ValueError, KeyError):  # a file that is gone or damaged must still be saved
-        notebook["metadata"] = json.loads(file.read_bytes())["metadata"]
+        saved = json.loads(file.read_bytes())
+        notebook["metadata"] = saved["metadata"]
+        outputs = {cell["id"]: cell.get("outputs", []) for cell in saved["cells"]}
     for cell in notebook["cells"]:
         cell["metadata"] = {"tags": tags} if (tags := cell["metadata"].get("tags")) else {}
         if cell["cell_type"] == "code":
-            cell.update(outputs=[], execution_count=None)
+            cell.update(outputs=outputs.get(cell.get("id"), []), execution_count=None)
 
 
 def before_saving(
@@ -97,7 +100,7 @@ def before_saving(
     contents_manager: Any,  # the server's
     **_: Any,
 ) -> None:
-    "Jupyter's `pre_save_hook`: no outputs in tracked notebooks, and pictures in place of panels in others."
+    "Jupyter's `pre_save_hook`: no new outputs in tracked notebooks, and pictures in place of panels in others."
     if model.get("type") != "notebook":
         return
     notebook, file = model["content"], Path(contents_manager.root_dir, path.strip("/"))
