@@ -158,9 +158,9 @@ def _parsed(key: str) -> tuple[str, list[str]]:
     "A method's plain name and its settings in words. Unknown words, such as a topology, are kept."
     key = re.sub(r"^((?:DDP with )?PowerSGD) (\d+)", r"\1 lowrank \2", key)
     key = re.sub(r"^(local SGD|SparseLoCo|DiLoCo \S+) (\d+)\b", r"\1 every \2", key)
-    key = re.sub(r"^SparseLoCo", "DiLoCo top-k", key)
+    key = re.sub(r"^GossipDataParallel", "gossip GossipDataParallel", key)
     if found := _METHOD.match(key):
-        name, rest = LOOKS[_method_in(key)].label, key[found.end() :]
+        name, rest = found[0] if found[0] == "SparseLoCo" else LOOKS[_method_in(key)].label, key[found.end() :]
     else:
         name, _, rest = key.replace(",", " ,", 1).partition(" ")
     rest, _, differences = rest.partition(" (")
@@ -205,6 +205,12 @@ def settings_line(
 def colour_of_label(label: str) -> str:
     "The colour of the first method that a key or label names."
     return look_of(_method_in(label) or label).colours[0]
+
+
+def line_styles(labels: list[str]) -> dict[str, dict]:
+    "Arguments of `plot` by key or label: each method has its colour, and its variants differ in their dashes."
+    colours, dashes = [colour_of_label(label) for label in labels], ("-", "--", ":", "-.", (0, (8, 2)), (0, (4, 1, 1, 1, 1, 1)))
+    return {label: {"color": colours[k], "linestyle": dashes[colours[:k].count(colours[k]) % len(dashes)]} for k, label in enumerate(labels)}
 
 # %% ../nbs/02_methods.ipynb #3c29e160
 def colours_of(
