@@ -63,7 +63,6 @@ website:
           - data/split.ipynb
           - data/17_synthetic.ipynb
           - data/patches.ipynb
-          - data/patches.ipynb
           - data/18_stand_in.ipynb
       - section: Models and optimization
         contents:
