@@ -1,9 +1,15 @@
-"""Every method, and `rscd compare`, typed on two machines."""
+"""Every method and `rscd compare` on two machines, and `rscd compare` around a Trainer's checkpoints."""
 
 import json
+import os
+import signal
+import subprocess
+import sys
+import tempfile
 import time
 import unittest
 from contextlib import suppress
+from pathlib import Path
 
 import psutil
 import torch
@@ -61,6 +67,27 @@ for method in sys.argv[1:]:
             torch.save(found, "found.pt")
         dist.barrier()
 dist.destroy_process_group()
+"""
+TRAINER = """
+import os
+import sys
+import time
+
+import torch
+from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainingArguments
+from transformers.trainer_utils import get_last_checkpoint
+
+config = GPT2Config(vocab_size=16, n_positions=4, n_embd=8, n_layer=1, n_head=1, bos_token_id=0, eos_token_id=0)
+data = [{"input_ids": tokens, "labels": tokens} for tokens in torch.arange(256).remainder(16).view(64, 4)]
+steps, last = int(sys.argv[1]), os.path.isdir("out") and get_last_checkpoint("out")
+assert last in (False, "out/checkpoint-4"), last
+options = dict(max_steps=steps, save_steps=4, save_total_limit=1, use_cpu=True, report_to=[], disable_tqdm=True)
+trainer = Trainer(GPT2LMHeadModel(config), TrainingArguments("out", **options), train_dataset=data)
+trainer.train(resume_from_checkpoint=last)
+trainer.save_model()
+if os.environ.get("PAUSE") and trainer.is_world_process_zero():
+    open("paused", "w").close()
+    time.sleep(3600)
 """
 LINE = "compare --machines 2 --meet desk1 --nproc 1 --for 2s --methods ddp-machines,gossip train.py"
 
@@ -123,3 +150,54 @@ class Compare(unittest.TestCase):
         ddp, gossip = first["trials"]
         self.assertEqual(ddp["sent"], 2 * 100_000)  # bf16
         self.assertLess(gossip["sent"], ddp["sent"] / 6)
+
+
+def files_in(folder):
+    """Every folder and every file's bytes, but for the results of `rscd compare`."""
+    paths = [path for path in folder.rglob("*") if path.relative_to(folder).parts[0] != "runs"]
+    return {str(path.relative_to(folder)): path.is_file() and path.read_bytes() for path in paths}
+
+
+class TrainerCheckpoints(unittest.TestCase):
+    """In each trial a Trainer resumes from the user's checkpoint, deletes it, and overwrites the final model."""
+
+    def start(self, **variables):
+        line = "compare --nproc 2 --methods ddp train.py 12"
+        command = [sys.executable, "-m", "rscd_nb.cli", *line.split()]
+        environment = self.environment | variables
+        launcher = self.enterContext(
+            subprocess.Popen(command, cwd=self.folder, env=environment, stdout=subprocess.PIPE, text=True)
+        )
+        self.addCleanup(launcher.kill)
+        return launcher
+
+    def interrupt(self, number):
+        launcher, end = self.start(PAUSE="1"), time.monotonic() + LIMIT
+        while not (self.folder / "paused").exists():
+            self.assertTrue(launcher.poll() is None and time.monotonic() < end)
+            time.sleep(0.1)
+        self.assertFalse((self.folder / "out/checkpoint-4").exists())
+        launcher.send_signal(number)
+        launcher.wait(LIMIT)
+
+    def test_ctrl_c_kill_and_normal_end(self):
+        self.folder = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        self.environment = os.environ | {"CUDA_VISIBLE_DEVICES": "", "HF_HUB_OFFLINE": "1"}
+        self.addCleanup(signal.signal, signal.SIGINT, signal.signal(signal.SIGINT, signal.default_int_handler))
+        (self.folder / "train.py").write_text(TRAINER)
+        subprocess.run([sys.executable, "train.py", "4"], cwd=self.folder, env=self.environment, check=True)
+        before = files_in(self.folder)
+        self.assertLessEqual({"out/model.safetensors", "out/checkpoint-4/optimizer.pt"}, before.keys())
+
+        self.interrupt(signal.SIGINT)
+        self.assertEqual(files_in(self.folder), before)
+
+        self.interrupt(signal.SIGKILL)
+        self.assertNotEqual(files_in(self.folder)["out/model.safetensors"], before["out/model.safetensors"])
+        launcher = self.start()
+        said = launcher.communicate(timeout=2 * LIMIT)[0]
+        self.assertEqual(launcher.returncode, 0, said)
+        self.assertIn("recovering from an unfinished trial: restored", said)
+        self.assertEqual(files_in(self.folder), before)
+        self.assertTrue((self.folder / "runs/compare/ddp/out/checkpoint-12/model.safetensors").exists())
+        print(said)
