@@ -55,10 +55,10 @@ def _turn(folder: Path) -> Generator[None]:
         yield
 
 # %% ../../nbs/jobs/file_guard.ipynb #6a4e979d
-_TRANSIENT = re.compile(  # not files of the user's: devices, the shared memory of torch and NCCL, and bytecode
+_TRANSIENT = re.compile(  # not files of the user's: devices, and the shared memory of torch and NCCL
     r"/(proc|sys)/.*|/dev/(?!shm/).*|/dev/shm/(torch_\d+_\d+_\d+|nccl-\w{6}|sem\..*|cuda\.shm\..*|psm_\w{8})"
-    r"|.*/__pycache__(/[^/]*\.pyc(\.\d+)?)?"
 )
+_BYTECODE = re.compile(r".*/__pycache__/[^/]*\.pyc\.\d+")  # as Python names it while it writes it
 _LARGE = 10**9  # bytes
 
 
@@ -104,7 +104,8 @@ class _Session:
         if any(path.is_relative_to(folder) or (kind == "rename" and folder.is_relative_to(path)) for path in paths):
             self.refusal = f"the script was not allowed to change {folder}, which holds the backups of your files."
             raise OSError(errno.EACCES, os.strerror(errno.EACCES))
-        if all(map(self._is_transient, paths)) or (kind, paths) == ("write", [self._log]):
+        is_log = (kind, paths) == ("write", [self._log])
+        if is_log or _BYTECODE.fullmatch(names[0]) or all(map(self._is_transient, paths)):
             return
         try:
             with _turn(folder):
