@@ -18,7 +18,7 @@ from typing import Any
 
 # %% ../nbs/04_signals.ipynb #8e6e9551
 STOPPED = 75  # the exit code, EX_TEMPFAIL in sysexits.h
-SENTENCE = b"rscd: stopped as asked, before anything was to be saved; the same command goes on\n"
+SENTENCE = b"rscd: stopped as asked, before anything was to be saved; the same command resumes\n"
 
 
 def stop_signals() -> list[signal.Signals]:

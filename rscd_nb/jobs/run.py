@@ -12,6 +12,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Sequence
+from contextlib import nullcontext
 from dataclasses import replace
 from importlib import import_module
 from importlib.machinery import PathFinder
@@ -19,14 +20,18 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
-from ..core import UserError, check_folder
+from loguru import logger
+
+from ..core import UserError, check_folder, is_own
 from ..distributed.methods import METHODS, find_method
 from ..distributed.process_group import CLOSED
 from .cluster import Cluster
+from .final_model import average_replicas
 from .launch import environment_with, error_in, how_it_ended, run_agent
 from .outcome import Interrupted, RunFailed, WorkerDied
 from .processes import threads_each
-from .script import Plan, command_of
+from .script import Plan, command_of, option_name
+from .status_line import logging_progress
 
 # %% ../../nbs/jobs/58_run.ipynb #17b7aeb3
 def check_script(
@@ -45,35 +50,67 @@ def _amount(size: float) -> str:
     return f"{size / 1e6:.3g} MB" if size >= 1e5 else f"{size / 1e3:.3g} kB"
 
 
+def _left_out(size: int) -> str:
+    "What a file lacks, as a clause."
+    return f", without {_amount(size)} of unchanged frozen weights (load it with strict=False)" if size else ""
+
+
+def _about_saving(notes: Sequence[dict[str, Any]], path: str) -> str:
+    "What --save-mean has written."
+    saved = next((note["saved"] for note in notes if "saved" in note), None)
+    if not saved:
+        return f"--save-mean wrote nothing to {path}: the script did not finish with a wrapped model."
+    if ranks := ", ".join(map(str, saved["ranks"])):
+        return (
+            f"the script replaced the weights of rank {ranks} after the last step, so those weights were saved to "
+            f"{path} instead of the mean{_left_out(saved['left_out'])}."
+        )
+    return f"the averaged model was saved to {path}{_left_out(saved['left_out'])}."
+
+
 def summary(
     notes: Sequence[dict[str, Any]],  # of workers: models, steps, seconds, bytes
     plan: Plan,  # of the exchange
 ) -> list[str]:
     "Sentences about a script that has ended."
     trained = [note for note in notes if note["models"]]
+    saving = [_about_saving(notes, plan.save_mean)] if plan.save_mean else []
     if not trained:
-        return ["the script wrapped no model in DistributedDataParallel, so nothing was changed in it."]
-    is_own = any(note.get("own") for note in trained)
+        return ["the script wrapped no model in DistributedDataParallel, so nothing was changed in it.", *saving]
+    has_own = any(note.get("own") for note in trained)
     name = trained[0].get("method", plan.name)
     averaged = METHODS[name].wrapper and all(note.get("averaged") for note in trained)
-    how = "gradients averaged, as by DDP" if averaged else METHODS[name].label
+    how = "gradients averaged by All-Reduce" if averaged else METHODS[name].label
     other = "rscd compare tries the other methods."
-    if is_own:
+    if has_own:
         other = "The script calls parallelize or GossipDataParallel itself, so the options in the script apply."
     seconds = [note["seconds"] for note in trained if note["seconds"] is not None]
     if not seconds:
-        return [f"{how}: the script took too few steps to time them."]
+        return [f"{how}: the script took too few steps to time them.", *saving]
     size = _amount(fmean(note["bytes"] for note in trained))
     sender = "this machine" if trained[0].get("has_cable") else "a worker"
-    lines = [f"{how}: {fmean(seconds):.3g} s a step; in each {sender} sent {size}. {other}"]
-    if plan.save_mean:
-        lines.append(f"the mean of all workers' models is in {plan.save_mean}.")
-    elif plan.gossip is not None and not (is_own or averaged):
+    lines = [f"{how}: {fmean(seconds):.3g} s per step; {sender} sent {size} per step. {other}", *saving]
+    if not saving and plan.gossip is not None and not (has_own or averaged):
         lines.append(
-            "what the script evaluated or saved on one worker is that worker's model; "
-            "--save-mean FILE saves the mean of all."
+            "a model that the script saved on one worker is that worker's local replica; "
+            "--save-mean FILE saves the averaged model."
         )
     return lines
+
+# %% ../../nbs/jobs/58_run.ipynb #cf671197
+def _save_after_error(plan: Plan, nproc: int) -> str:  # raises UserError
+    "Save what interrupted workers have left; a sentence about the file of --save-mean."
+    notes, replicas = _notes_in(plan.notes), sorted(Path(plan.notes).glob("*.replica"))
+    if not replicas or any("saved" in note for note in notes):
+        return _about_saving(notes, plan.save_mean)
+    path = Path(plan.save_mean)
+    path = path.with_name(f"{path.stem}.interrupted{path.suffix}")
+    left_out = _left_out(average_replicas(replicas, path))
+    return f"the script did not finish; the mean of {len(replicas)} of {nproc} local workers is in {path}{left_out}."
+
+
+def _notes_in(folder: str) -> list[dict[str, Any]]:
+    return [json.loads(path.read_text()) for path in Path(folder).glob("*.json")]
 
 # %% ../../nbs/jobs/58_run.ipynb #a357fbcd
 def workers_here() -> int:
@@ -89,8 +126,11 @@ def plan_for(
     "What is done with a script's models."
     found = find_method(method)
     if others := options.keys() - found.options:
-        option = min(others).replace("correct_noise", "uncorrected").replace("_", "-")
-        raise UserError(f"--{option} is for gossip, and not for {method}; leave it out, or choose another method.")
+        takers = ", ".join(name for name, other in METHODS.items() if min(others) in other.options)
+        raise UserError(f"{option_name(min(others))} is for {takers}, not for {method}; omit it, or change --method.")
+    compression = options.get("compression", "int2")
+    if found.wrapper and "compression_rank" in options and compression != "lowrank" and not is_own(compression):
+        raise UserError(f"--compression-rank has no effect on {compression}; omit it, or add --compression lowrank.")
     if not found.wrapper:
         return Plan("", method=method, ddp_options=options)
     by_machines = on_machines and method != "decent-dp"  # inside a machine gradients are averaged
@@ -105,12 +145,19 @@ def measure_script(
 ) -> list[dict[str, Any]]:  # what each worker here has noted; raises UserError or RunFailed
     "Run a script made for DistributedDataParallel."
     with tempfile.TemporaryDirectory(prefix="rscd-") as notes:
+        plan = replace(plan, notes=notes)
         in_order = os.environ.get("NCCL_LAUNCH_ORDER_IMPLICIT", "1")  # NCCL reads it once, at its first kernel
         with environment_with(OMP_NUM_THREADS=str(threads_each(nproc)), NCCL_LAUNCH_ORDER_IMPLICIT=in_order):
-            _start(replace(plan, notes=notes), script, nproc, cluster)
-        return [json.loads(path.read_text()) for path in Path(notes).glob("*.json")]
+            try:
+                with nullcontext() if cluster or plan.trial else logging_progress():
+                    _start(plan, script, nproc, cluster)
+            except (RunFailed, KeyboardInterrupt):
+                if plan.save_mean:
+                    logger.warning(f"rscd run: {_save_after_error(plan, nproc)}")
+                raise
+        return _notes_in(notes)
 
-# %% ../../nbs/jobs/58_run.ipynb #bc373a8a
+# %% ../../nbs/jobs/58_run.ipynb #f48b0521
 def _start(plan: Plan, script: Sequence[str], nproc: int, cluster: Cluster | None) -> None:
     "Run a script to its end; raises UserError or RunFailed."
     from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
@@ -136,7 +183,7 @@ def _start(plan: Plan, script: Sequence[str], nproc: int, cluster: Cluster | Non
         if error.startswith("PeerLost: "):  # the connection to another worker
             raise (WorkerDied if cluster else UserError)(error.removeprefix("PeerLost: "))
         said = (f" ({error.splitlines()[0][:200]})" if error else "") + f"; see {plan.trial}/output.log"
-        raise kind(f"{who} {how_it_ended(code)}{said if plan.trial else '; what it said is above'}")
+        raise kind(f"{who} {how_it_ended(code)}{said if plan.trial else '; see its output above'}")
 
 
 def run_script(
@@ -152,6 +199,8 @@ def run_script(
     "Run a script made for DistributedDataParallel, and tell what its steps took."
     check_script(script)
     if save_mean:
+        if Path(save_mean).is_dir():
+            raise UserError(f"--save-mean {save_mean} is a folder; name a file, such as {Path(save_mean, 'mean.pt')}.")
         check_folder(Path(save_mean).absolute().parent, "--save-mean")
         save_mean = Path(save_mean).absolute()
     plan = Plan("", gossip, str(save_mean), starts_workers, method, ddp_options or {})

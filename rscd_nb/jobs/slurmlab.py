@@ -175,7 +175,7 @@ def slurm_lab(
                 if command is commands[0] and not _until((folder / "munge.socket").exists, 10):
                     raise UserError(f"munged did not start: {(folder / 'munged.out').read_text().strip()}")
             if not _until(lab.idle, 60):
-                raise UserError(f"the nodes did not come up; the last words of slurmctld: {(folder / 'slurmctld.out').read_text().strip()[-300:]}")
+                raise UserError(f"the nodes did not come up; slurmctld's last output: {(folder / 'slurmctld.out').read_text().strip()[-300:]}")
             yield lab
         finally:
             _stop(lab, daemons)

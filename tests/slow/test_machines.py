@@ -209,7 +209,7 @@ class Machines(unittest.TestCase):
                 (machine.folder / "train.py").write_text(SCRIPT.replace("for step in range(10):", fails))
             line = "run --machines 2 --meet desk1 --nproc 1 train.py"
             self.on_each(machines, [line, line], code=1)
-            self.assertIn("desk2 failed; see there what it says", machines[0].log.read_text())
+            self.assertIn("desk2 failed; see its output", machines[0].log.read_text())
             self.assertIn("AssertionError: no such image", machines[1].log.read_text())
         self.assertTrue((saved[0] != saved[1]).any())  # each machine has its own
         torch.testing.assert_close(means[0], means[1], atol=0, rtol=0)
@@ -255,7 +255,7 @@ class Machines(unittest.TestCase):
             self.assertEqual(first.wait(LIMIT), 0, machines[0].log.read_text())
             for machine in machines:
                 text = machine.log.read_text()
-                self.assertRegex(text, r"going on after step [1-9]")
+                self.assertRegex(text, r"resuming after step [1-9]")
                 epochs = self.epochs(machine)
                 self.assertEqual([line["epoch"] for line in epochs], [1, 2, 3, 4, 5])
                 self.assertLess(epochs[-1]["train_loss"], epochs[0]["train_loss"])
@@ -275,7 +275,7 @@ class Machines(unittest.TestCase):
             for restarts in (1, 2):
                 train_on()
                 machines[1].kill_worker()
-                self.wait_for(lambda n=restarts: machines[0].log.read_text().count("going on after") == n, machines)
+                self.wait_for(lambda n=restarts: machines[0].log.read_text().count("resuming after") == n, machines)
             for machine in machines:
                 machine.switch_off()
             processes = [machine.rscd(f"{line} --restarts 0") for machine in machines]
@@ -292,7 +292,7 @@ class Machines(unittest.TestCase):
             machines[2].switch_off()
             machines[2].plug(False)
             processes[2] = machines[2].rscd(line)
-            self.wait_for(lambda: "going on after" in machines[0].log.read_text(), machines)
+            self.wait_for(lambda: "resuming after" in machines[0].log.read_text(), machines)
             known = len(self.epochs(machines[0]))
             self.wait_for(lambda: len(self.epochs(machines[0])) > known, machines)
             machines[2].plug(True)
@@ -399,7 +399,7 @@ class Machines(unittest.TestCase):
             stopped.kill()
             self.wait_until_said("waiting for 1 of 2", desk1, times=2)
             self.on_each([desk2], [f"{line} other.py"], code=2)
-            self.assertIn(f"where train.py meets (process {again.pid} on desk1)", desk2.log.read_text())
+            self.assertIn(f"the rendezvous of train.py (process {again.pid} on desk1)", desk2.log.read_text())
             self.assertIsNone(again.poll())
 
     def test_two_addresses_and_a_network_that_is_away(self):
@@ -433,7 +433,7 @@ class Machines(unittest.TestCase):
 
     def test_newcomer_waits_for_a_script_that_does_not_save(self):
         with joined() as machines:
-            for machine, sentence in zip(machines, ("a machine that comes later must wait", "desk2 must wait")):
+            for machine, sentence in zip(machines, ("a machine that connects later must wait", "desk2 must wait")):
                 (machine.folder / "train.py").write_text(UNTIL_TOLD)
                 machine.rscd("run --machines 1:2 --meet desk1 --nproc 1 train.py")
                 self.wait_until_said(sentence, machine)
