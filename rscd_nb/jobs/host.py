@@ -393,7 +393,10 @@ class Host:
         if "lost" in who or ("left" in who and self.door.least < self.door.most):
             return "retry", ""
         if "left" in who:
-            return "stopped", f"{listed(who['left'])} was stopped by its user, so all machines stopped; the same commands resume"
+            return (
+                "stopped",
+                f"{listed(who['left'])} was stopped by its user, so all machines stopped; the same commands resume",
+            )
         if "failed" in who:
             name = who["failed"][0]
             said = self.said.get(name)

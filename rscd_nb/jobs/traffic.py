@@ -33,7 +33,9 @@ class StepCounter:
 
     def add(self, optimizer: Optimizer) -> bool:
         "Count a call; True if it is the first of a step."
-        is_first = not self.steps or optimizer in self._in_this_step or (self.steps > 1 and optimizer not in self._known)
+        is_first = (
+            not self.steps or optimizer in self._in_this_step or (self.steps > 1 and optimizer not in self._known)
+        )
         if is_first:
             self.steps += 1
             self._in_this_step.clear()
