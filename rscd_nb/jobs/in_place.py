@@ -105,9 +105,8 @@ class _Methods:
 
     def register_comm_hook(self, state: object, hook: Callable) -> None:
         _check_hook(hook)
-        say(
-            f"the hook {getattr(hook, '__name__', hook)} has no effect: gossip sends weights, in the format set by --compression."
-        )
+        name = getattr(hook, "__name__", hook)
+        say(f"the hook {name} has no effect: gossip sends weights, in the format set by --compression.")
 
     _register_comm_hook = _register_builtin_comm_hook = register_comm_hook
 

@@ -157,7 +157,7 @@ class NetworkCheck:
         gossip, ddp = (bytes_each * 1e6 / rate for bytes_each in (0.25, 4))
         return (
             f"the link from {sender} to {receiver} has {8e-6 * rate:,.0f} Mbit/s and a round-trip time of "
-            f"{_in_words(delay)}: per million parameters, a step communicates for {_in_words(gossip)} with gossip "
+            f"{_in_words(delay)}: a million parameters take {_in_words(gossip)} per step with gossip "
             f"and {_in_words(ddp)} with All-Reduce"
         )
 

@@ -55,11 +55,12 @@ def _left_out(size: int) -> str:
     return f", without {_amount(size)} of unchanged frozen weights (load it with strict=False)" if size else ""
 
 
-def _about_saving(notes: Sequence[dict[str, Any]], path: str) -> str:
+def _about_saving(notes: Sequence[dict[str, Any]], path: str, has_failed: bool = False) -> str:
     "What --save-mean has written."
     saved = next((note["saved"] for note in notes if "saved" in note), None)
     if not saved:
-        return f"--save-mean wrote nothing to {path}: the script did not finish with a wrapped model."
+        why = "the script did not finish" if has_failed else "the script wrapped no model"
+        return f"--save-mean wrote nothing to {path}: {why}."
     if ranks := ", ".join(map(str, saved["ranks"])):
         return (
             f"the script replaced the weights of rank {ranks} after the last step, so those weights were saved to "
@@ -102,7 +103,7 @@ def _save_after_error(plan: Plan, nproc: int) -> str:  # raises UserError
     "Save what interrupted workers have left; a sentence about the file of --save-mean."
     notes, replicas = _notes_in(plan.notes), sorted(Path(plan.notes).glob("*.replica"))
     if not replicas or any("saved" in note for note in notes):
-        return _about_saving(notes, plan.save_mean)
+        return _about_saving(notes, plan.save_mean, has_failed=True)
     path = Path(plan.save_mean)
     path = path.with_name(f"{path.stem}.interrupted{path.suffix}")
     left_out = _left_out(average_replicas(replicas, path))
