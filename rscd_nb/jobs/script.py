@@ -15,7 +15,7 @@ import time
 import weakref
 from array import array
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import asdict, dataclass, field
 from functools import partial
 from multiprocessing.util import Finalize
@@ -32,10 +32,11 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from ..core import UserError, die_with_parent, read_json, write_atomic
+from ..core import UserError, die_with_parent, write_atomic
 from ..distributed.data_parallel import GossipDataParallel
 from ..distributed.ddp_interface import TorchDDP
 from ..distributed.process_group import PeerLost, gather
+from ..distributed.replicas import skip_equal_tensors
 from .final_model import FinalModels
 from .in_place import average_in_place, gossip_in_place, overrule_script
 from .traffic import StepCounter, Traffic, gossip_of, local_ranks
@@ -169,7 +170,7 @@ class _Watch:
             note |= self.recorder.curve()
             if self.plan.method == "none" and dist.get_world_size() > 1:
                 note |= measure_line(self.recorder.device)
-                note["earlier"] = read_json(Path(self.plan.trial, "earlier.json")) if dist.get_rank() == 0 else None
+                note["earlier"] = self.recorder.earlier
             note = note | {"everyone": gather(note)}  # all machines are to come to the same answer
         if self.plan.save_mean and self.models and dist.is_initialized():
             note["saved"] = self.final.save(self.plan.save_mean)
@@ -208,7 +209,8 @@ def _make_and_tell(watch: _Watch, make: Callable, model: Any, /, *args: Any, **k
     "Have a new model be watched, but for one that another makes inside."
     is_outer, watch.is_making = not watch.is_making, True
     try:
-        make(model, *args, **kwargs)
+        with skip_equal_tensors() if is_outer and not isinstance(model, TorchDDP) else nullcontext():
+            make(model, *args, **kwargs)
     finally:
         watch.is_making = not is_outer
     if is_outer:

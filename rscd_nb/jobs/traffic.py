@@ -16,9 +16,11 @@ from weakref import WeakKeyDictionary, WeakSet
 
 import torch
 import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from ..distributed.data_parallel import GossipDataParallel
+from ..distributed.ddp_interface import TorchDDP
 from ..distributed.methods import ring_factor
 from ..torch_patches import wrap_collective, wrap_ddp_post_forward
 
@@ -90,6 +92,7 @@ class Traffic:
         self._hooked: WeakSet[Any] = WeakSet()
         self._has_method = False  # whose hook is counted by `bytes_a_step`
         wrap_ddp_post_forward(self._after_forward)
+        TorchDDP._post_forward = DistributedDataParallel._post_forward  # it has copied the original
         for name, (position, copies) in _COLLECTIVES.items():
             signature = inspect.signature(getattr(dist, name))
             wrap_collective(name, partial(self._collective, signature, position, copies))
