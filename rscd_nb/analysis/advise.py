@@ -165,7 +165,8 @@ def _assumptions(runs: list[Run], arms: list[Arm], clocks: dict[str, Clock]) -> 
     said = [f"Time to target includes {before}{validation}; data loading is assumed to keep up."]
     if guessed := [arm.label for arm in arms if not clocks[arm.name].measured]:
         low = f"{100 * min(LOW.values()):.0f} to {100 * max(LOW.values()):.0f} %"
-        said.append(f"Step times are predicted for: {'; '.join(guessed)}. Predictions are typically {low} too low.")
+        which = "all methods" if len(guessed) == len(arms) else "; ".join(guessed)
+        said.append(f"Step times are predicted for {which}. Predictions are typically {low} too low.")
     if any(len({run.rule["lr"] for run in runs if run.rule | {"lr": 0} == arm.rule | {"lr": 0}}) > 1 for arm in arms):
         said.append("Each method uses the learning rate with its highest final accuracy.")
     if not any(arm.rule["strategy"] == "allreduce" and arm.rule["wire"] != "fp32" for arm in arms):

@@ -11,7 +11,6 @@ import html
 import io
 import weakref
 from collections.abc import Callable
-from itertools import cycle
 from pathlib import Path
 from threading import Event, RLock, Thread
 from types import SimpleNamespace
@@ -25,10 +24,11 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import MaxNLocator
 
 from .runs import Run, load_runs, read_metrics
-from ..core import UserError
+from ..config import TrainConfig, read_toml
+from ..core import UserError, read_json
 from ..distributed.topology import TOPOLOGIES, Topology, draw_rounds, make_topology, mix_only
 from ..jobs.progress import run_states
-from ..methods import explain_name
+from ..methods import explain_name, in_words, line_styles
 from ..released import released_names
 
 # %% ../../nbs/analysis/78_explore.ipynb #7c3884b2
@@ -176,6 +176,7 @@ _AXES = (
 
 def draw_curves(
     runs: dict[str, list[dict]],  # lines of metrics.jsonl, by name
+    methods: dict[str, str] | None = None,  # key of each run's method, by name; None: a colour for each run
 ) -> Figure:
     "Training loss, validation top-1 over epochs and over time, and the workers' distance."
     fig = _Picture(figsize=(10, 5.4 + 0.22 * -(-len(runs) // 2)), layout="constrained")
@@ -184,12 +185,14 @@ def draw_curves(
         ax.set(xlabel=x, ylabel=y)
         ax.grid(color="0.92")
     axes[1].xaxis.set_major_locator(MaxNLocator(integer=True, min_n_ticks=1))
-    colours = sns.color_palette("colorblind", 10)
-    styles = cycle([(colour, dashes) for dashes in ("-", "--", ":", "-.") for colour in colours])
-    for (name, lines), (colour, dashes) in zip(runs.items(), styles, strict=False):
+    if methods:
+        styles = [*line_styles([f"{methods[name]}, {k}" for k, name in enumerate(runs)]).values()]
+    else:
+        styles = [{"color": colour} for colour in sns.color_palette("magma", len(runs))]
+    for (name, lines), style in zip(runs.items(), styles, strict=True):
         for ax, (x, y) in zip(axes, _four_curves(lines), strict=True):
             mark = "o" if len(x) < 30 else None
-            ax.plot(x, y, color=colour, ls=dashes, lw=1.3, marker=mark, ms=3, label=name)
+            ax.plot(x, y, lw=1.3, marker=mark, ms=3, label=name, **style)
     if any(len(line.get_xdata()) for line in axes[3].lines):
         axes[3].set_yscale("log")
     for ax, why in zip(axes[2:], ("no times were measured", "consensus distance is zero or not measured"), strict=True):
@@ -209,6 +212,16 @@ def _label(state: dict) -> str:
     "A run in the list."
     score = "" if state["top1"] is None else f", top-1 {state['top1']:.1f} %"
     return f"{state['run']}: {state['state']}, epoch {state['epoch']}{score}"
+
+
+def _method_of(folder: Path) -> str:
+    "The key of a run's method; empty if its settings cannot be read."
+    try:
+        file = folder / "config.toml"
+        config = read_toml(file, "configuration") if file.is_file() else read_json(folder / "record.json")["config"]
+        return in_words(TrainConfig.model_validate(config["train"]).model_dump(mode="json"))
+    except (UserError, OSError, KeyError, TypeError, ValueError):
+        return ""
 
 
 def _pick(states: list[dict], chosen: tuple[str, ...]) -> list[str]:
@@ -235,7 +248,8 @@ class _Browser:
         "The chosen runs' curves."
         with self.lock:
             chosen = sorted(self.c.chosen.value)
-            fig = draw_curves({name: read_metrics(self.runs / name) for name in chosen}) if chosen else None
+            methods = {name: _method_of(self.runs / name) for name in chosen}
+            fig = draw_curves({name: read_metrics(self.runs / name) for name in chosen}, methods) if chosen else None
             _show(self.c, fig, "" if fig else "No run is selected. Click one; hold Ctrl or Shift to select several.")
 
     def look(self, _: Any = None) -> None:

@@ -187,7 +187,7 @@ def draw_loaders(
     for ax, ((size, threads), part) in zip(fig.subplots(1, len(cases), squeeze=False, sharey=True)[0], cases):
         for x, name in enumerate(names):
             rates = part.loc[part["loader"] == name, "images_per_s"]
-            ax.plot([x] * len(rates), rates, "o", alpha=0.5, ms=4)
+            ax.plot([x] * len(rates), rates, "o", alpha=0.5, ms=4, color="0.2")
             ax.hlines(rates.median(), x - 0.3, x + 0.3, colors=ax.lines[-1].get_color())
         ax.axhline(part.loc[part["loader"] == "decode only", "images_per_s"].median(), ls="--", color="grey", label="decode only")
         ax.set(xticks=range(len(names)), xlim=(-0.6, len(names) - 0.4), title=f"{size} px, {threads} thread{'s' * (threads > 1)}")
