@@ -103,9 +103,9 @@ def home(text: str) -> str:
     code = get_config(path=ROOT).git_url or "docs/architecture.md"
     places = {
         "Get started": "start.ipynb",
+        "The study": "docs/study.md",
         "Results": REPORTS[1],
         "Code": code,
-        "Data": "docs/data.md",
         "Cite": "#cite",
     }
     buttons = " ".join(f"[{name}]({to}){{.btn .btn-outline-primary}}" for name, to in places.items())

@@ -10,14 +10,14 @@ from rscd_nb.analysis.report import write_readme
 from rscd_nb.core import UserError
 
 ROOT = Path(__file__).resolve().parents[2]
-GOSSIP = "records/cifar10-gossip_int2_atc.jsonl"
+RACE, DEFAULTS = "records/cifar10-race_gossip_awc.jsonl", "records/cifar10-gossip_defaults.jsonl"
 
 
 def edit(path: Path, change) -> None:
     """Change the records of a packed file."""
     runs = [json.loads(line) for line in path.read_text().splitlines()]
     for run in runs:
-        change(run["record"])
+        change(run)
     path.write_text("".join(json.dumps(run) + "\n" for run in runs))
 
 
@@ -31,21 +31,20 @@ class Pages(unittest.TestCase):
         shutil.copytree(ROOT / "reports/records", self.reports / "records")
 
     def test_changed_number_is_shown(self):
-        def hurry(record):
-            if record.get("network") == "100mbit":
-                record["times"]["train_seconds"] = 123.0
+        def improve(run):
+            [line for line in run["metrics"] if "top1" in line][-1]["top1"] = 87.6
 
-        edit(self.reports / GOSSIP, hurry)
+        edit(self.reports / RACE, improve)
         write_readme(self.reports, self.readme)
         changed = set(self.readme.read_text().splitlines()) ^ set((ROOT / "README.md").read_text().splitlines())
         self.assertEqual(len([line for line in changed if line.startswith("| gossip")]), 2, changed)
-        self.assertIn("123 s", "".join(changed))
+        self.assertIn("87.6 ± 0.0", "".join(changed))
 
     def test_claim_without_support_stops_the_page(self):
-        def spoil(record):
-            record["final"]["top1"] -= 20
+        def spoil(run):
+            run["record"]["final"]["top1"] -= 20
 
-        edit(self.reports / GOSSIP, spoil)
-        with self.assertRaisesRegex(UserError, "index.ipynb claims what the records do not say: four workers lose"):
+        edit(self.reports / DEFAULTS, spoil)
+        with self.assertRaisesRegex(UserError, "index.ipynb claims what the records do not say: four workers match"):
             write_readme(self.reports, self.readme)
         self.assertFalse(self.readme.exists())
