@@ -127,7 +127,7 @@ def target_of(
 ) -> float:  # percent; raises UserError
     "The top-1 to be reached, the same for all runs."
     if not 0 < target <= 100:
-        expected = "a fraction of All-Reduce's final top-1 accuracy, such as 0.95, or an accuracy in percent, such as 80"
+        expected = "a fraction of All-Reduce's final accuracy, such as 0.95, or an accuracy in percent, such as 80"
         raise UserError(f"--target {target:g}: expected {expected}.")
     if target > 1:
         return target

@@ -173,7 +173,7 @@ def read_run(
         raise UserError(f"{place} cannot be read ({e.strerror}); {mend}.") from None
     except (KeyError, TypeError, AttributeError, ValueError) as e:
         why = " ".join(str(e).split())[:120]
-        raise UserError(f"{place} is not a record that this version can read ({why}); {mend}.") from None
+        raise UserError(f"{place} cannot be read by this version ({why}); {mend}.") from None
     scored, steps = max((line["step"] for line in run.scores), default=0), run.record["steps"]
     if scored != steps:
         ends = f"its last scored epoch ends at step {scored} of {steps}"
@@ -190,7 +190,7 @@ def _unpacked(packed: PackedRun) -> Run:  # raises UserError
             raise ValueError("its name or its last step is another one's")
     except (KeyError, TypeError, AttributeError, ValueError) as e:
         why = " ".join(str(e).split())[:120]
-        text = f"{packed.place} is not a record that this version can read ({why}); restore the file or delete that line."
+        text = f"{packed.place} cannot be read by this version ({why}); restore the file or delete that line."
         raise UserError(text) from None
     return run
 

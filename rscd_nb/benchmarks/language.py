@@ -238,7 +238,7 @@ def command(
     blocks: Annotated[int, typer.Option(help="Timing repetitions per method.", min=1, max=32)] = 3,
     out: Out = Path("runs/bench"),
 ) -> None:
-    """Loss against time for a small language model on two emulated machines (needs iproute2, and root or user namespaces).
+    """Train a small language model on two emulated machines (needs iproute2, and root or user namespaces).
 
     Example: rscd bench language --rate 300mbit --latency 5ms
     """
