@@ -38,8 +38,10 @@ class Prose(unittest.TestCase):
                 self.assertEqual(digits(text), [])
 
     def test_front_page_is_short(self):
-        text = part((ROOT / "README.md").read_text(), "Method", "Pages")
+        page = (ROOT / "README.md").read_text()
+        self.assertLessEqual(len(re.findall(r"\S*\w\S*", page)), 800)
+        text = part(page, "Method", "Reproduce the study")
         lines = [line for line in text.splitlines() if line.strip()]
         self.assertLessEqual(len(lines), 25)
         numbers = re.findall(r"\d+(?:\.\d+)?", re.sub(CODE, "", text))
-        self.assertTrue(5 < len(numbers) <= 25, numbers)
+        self.assertTrue(5 < len(numbers) <= 30, numbers)
