@@ -25,7 +25,7 @@ help:  ## list the targets
 quickstart: .venv/installed  ## train All-Reduce, decent-dp and gossip on generated images, over an emulated slow link
 	$(RSCD) quickstart
 
-test: .venv/tests  ## the quick tests; PART=gossip: all tests of one notebook
+test: .venv/tests  ## the quick tests; PART=gossip: all tests of one notebook; PART=all: every test
 	PART='$(PART)' .venv/bin/python .ci/test.py
 
 test-all: .venv/tests  ## every test, once: also Slurm, the browser, benches, tutorials and whole studies

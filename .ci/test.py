@@ -5,8 +5,8 @@
     test.py all           both at once
     test.py distributed   the notebooks that depend most on the version of torch
 
-PART=44, PART=gossip or PART="44 pages" in the environment runs all of the tests of those names. The last line counts
-them, together with those of EARLIER, the last line of an earlier call."""
+PART=44, PART=gossip or PART="44 pages" in the environment runs all of the tests of those names, and PART=all is
+`test.py all`, which also lists the duration of each test. The last line counts the tests."""
 
 import os
 import re
@@ -33,16 +33,13 @@ class Tally:
     def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
         dearest = sorted(self.busy.items(), key=lambda pair: -pair[1])[:10]
         most = ", ".join(f"{name} {seconds:.0f}" for name, seconds in dearest)
-        for line in (*self.left_out, f"most seconds of processors: {most}; all tests: {sum(self.busy.values()):.0f}"):
+        for line in (*self.left_out, f"most CPU seconds: {most}; all tests: {sum(self.busy.values()):.0f}"):
             terminalreporter.write_line(line)
 
-    def counts(self, tests: list[suite.Test], earlier: str) -> dict[str, int]:
+    def counts(self, tests: list[suite.Test]) -> dict[str, int]:
         """How many tests passed, failed and were skipped, whole or in part. One that has not run has failed."""
         outcomes = [self.outcomes.get(test.id, "failed") for test in tests] + ["skipped"] * len(self.left_out)
-        numbers = {word: outcomes.count(word) for word in ("passed", "failed", "skipped")}
-        for number, word in re.findall(r"(\d+) (\w+)", earlier):
-            numbers[word] += int(number)
-        return numbers
+        return {word: outcomes.count(word) for word in ("passed", "failed", "skipped")}
 
 
 def main() -> None:
@@ -51,10 +48,13 @@ def main() -> None:
     if len(sys.argv) > 2 or what not in ("quick", "rest", "all", "distributed"):
         sys.exit(__doc__)
     part, tally = os.environ.get("PART", "").strip(), Tally()
+    if part == "all":
+        what, part = "all", ""
     tests = suite.tests_named(part) if part else suite.tests_of(what)
     os.chdir(suite.ROOT)
-    code = pytest.main(["-v", "-n", "auto", *(test.id for test in tests)], [tally])
-    numbers = tally.counts(tests, os.environ.get("EARLIER", ""))
+    durations = ["--durations=0", "--durations-min=0.1"] if what == "all" else []
+    code = pytest.main(["-v", "-n", "auto", *durations, *(test.id for test in tests)], [tally])
+    numbers = tally.counts(tests)
     print(", ".join(f"{number} {word}" for word, number in numbers.items() if number or word != "skipped"))
     sys.exit(int(code) or bool(numbers["failed"]))
 
