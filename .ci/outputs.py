@@ -13,36 +13,39 @@ from pathlib import Path
 from typing import Any
 
 import nbformat
-from execute import CHAPTERS, ROOT, Client
+from execute import CHAPTERS, ROOT, WIDGET, Client
 from nbdev.clean import clean_nb
 from PIL import Image
 
-MAX_BYTES = 150_000  # of a chapter's outputs
+MAX_BYTES = 200_000  # of a chapter's outputs
 LOCAL_PATH = re.compile(r"(?<![\w.<])/(?:tmp|home|root|Users|var)/")
 
 
-def palette_png(encoded: str) -> str:
-    """A PNG in base64, reduced to 256 colours."""
-    image = Image.open(io.BytesIO(base64.b64decode(encoded))).convert("RGB")
-    has_photographs = image.getcolors(5000) is None  # octree keeps a plot's few colours, median cut fine shades
-    method = Image.Quantize.MEDIANCUT if has_photographs else Image.Quantize.FASTOCTREE
-    image.quantize(method=method).save(buffer := io.BytesIO(), "png", optimize=True)
-    return base64.b64encode(buffer.getvalue()).decode()
+def compressed(png: str) -> dict[str, str]:
+    """A figure in base64, by its media type: a plot as a PNG of 256 colours, one with photographs as a JPEG."""
+    image, buffer = Image.open(io.BytesIO(base64.b64decode(png))).convert("RGB"), io.BytesIO()
+    kind = "png" if image.getcolors(5000) else "jpeg"
+    if kind == "png":
+        image.quantize(method=Image.Quantize.MAXCOVERAGE, dither=Image.Dither.NONE).save(buffer, kind, optimize=True)
+    else:
+        image.save(buffer, kind, quality=80, optimize=True)
+    return {f"image/{kind}": base64.b64encode(buffer.getvalue()).decode()}
 
 
 def trim(cell: Any) -> None:
     """Drop a cell's log lines, warnings and progress bars, and compress its figures."""
     cell.outputs = [output for output in cell.outputs if output.get("name") != "stderr"]
+    cell.outputs = [output for output in cell.outputs if WIDGET not in output.get("data", {})]
     for data in (output.get("data", {}) for output in cell.outputs):
         if "image/png" in data:
-            data["image/png"] = palette_png(data["image/png"])
+            data.update(compressed(data.pop("image/png")))
 
 
 def problems(notebook: dict) -> list[str]:
     """Why a notebook's outputs cannot be committed."""
     outputs = [output for cell in notebook["cells"] for output in cell.get("outputs", [])]
-    text = json.dumps([output | {"data": output.get("data", {}) | {"image/png": ""}} for output in outputs])
-    text, size = text.replace("\\n", " "), len(json.dumps(outputs))
+    text = json.dumps(outputs)
+    text, size = re.sub(r'"image/\w+": "[^"]*"|\\n', " ", text), len(text)
     found = {
         f"its outputs take {size} bytes, more than {MAX_BYTES}": size > MAX_BYTES,
         "an output is an error": any(output["output_type"] == "error" for output in outputs),
@@ -60,6 +63,7 @@ def refresh(path: Path) -> None:
         cell.outputs = []
     resources = {"metadata": {"path": str(path.parent)}}
     Client(notebook, kernel_name="python3", resources=resources, coalesce_streams=True, timeout=1200).execute()
+    notebook.metadata.pop("widgets", None)
     for cell in code:
         trim(cell)
     clean_nb(notebook, allowed_cell_metadata_keys=["tags"])

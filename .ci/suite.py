@@ -24,7 +24,7 @@ LONGEST = (  # begin first, so that no core is idle at the end; each of xdist's 
     "algorithms/simulate",
     "browser",
     "training_loops",
-    "44_train",
+    "experiments/loop",
     "pages",
     "58_run",
     "52_launch",

@@ -5,10 +5,10 @@ website:
       - start.ipynb
       - section: The study
         contents:
-          - data/14_loader.ipynb
-          - models/20_model.ipynb
+          - data/pipeline.ipynb
+          - models/resnet50.ipynb
           - distributed/data_parallel.ipynb
-          - training/44_train.ipynb
+          - training/train.ipynb
           - experiments/train.ipynb
           - analysis/method.ipynb
           - analysis/results.ipynb
@@ -46,6 +46,7 @@ website:
           - data/12_dataset.ipynb
           - data/lettering.ipynb
           - data/13_partition.ipynb
+          - data/14_loader.ipynb
           - data/14_archives.ipynb
           - data/parquet.ipynb
           - data/15_memory.ipynb
@@ -66,6 +67,7 @@ website:
           - data/18_stand_in.ipynb
       - section: Models and optimization
         contents:
+          - models/20_model.ipynb
           - models/20_gpt.ipynb
           - models/21_noise.ipynb
           - models/21_optim.ipynb
@@ -104,6 +106,16 @@ website:
           - algorithms/simulate.ipynb
       - section: Training
         contents:
+          - training/checks.ipynb
+          - training/run.ipynb
+          - training/trainer.ipynb
+          - training/loaders.ipynb
+          - training/progress.ipynb
+          - training/step_log.ipynb
+          - training/evaluation.ipynb
+          - training/saving.ipynb
+          - training/resuming.ipynb
+          - training/run_summary.ipynb
           - training/03_pauses.ipynb
           - training/pace.ipynb
           - training/42_checkpoint.ipynb
@@ -207,6 +219,7 @@ website:
           - explore/advice.ipynb
       - section: End-to-end tests
         contents:
+          - experiments/loop.ipynb
           - experiments/study.ipynb
           - experiments/resume.ipynb
           - experiments/slurm.ipynb
