@@ -41,7 +41,8 @@ class Replacements:
         self._reset()
 
     def _sample(self) -> Tensor:  # (tensors, values)
-        flats = (p.detach().reshape(-1) for p in self._sampled.values())
+        in_order = (p if p.is_contiguous() else p.permute(p.dim_order()) for p in self._sampled.values())
+        flats = (p.detach().reshape(-1) for p in in_order)  # views, also of channels_last
         rows = [f[:: len(f) // _VALUES][:_VALUES] if len(f) >= _VALUES else f[:1].expand(_VALUES) for f in flats]
         return torch.stack([row.to(self._device, torch.float32) for row in rows]).nan_to_num()
 
@@ -123,6 +124,7 @@ class FinalModels:
     def __init__(self) -> None:
         self._models: dict[nn.Module, tuple[Any, Replacements]] = {}  # the latest wrapper of each module
         self._frozen: dict[nn.Module, dict[str, int]] = {}
+        self._saved: dict[nn.Module, tuple[dict[str, Any], int, int | None]] = {}  # their process group may be gone
 
     def add(self, model: Any) -> None:
         "Keep a model that has just been wrapped."
@@ -132,6 +134,7 @@ class FinalModels:
         elif earlier := gossip_of(self._models[module][0]):  # a cycle would keep it alive, and gossiping
             del earlier.averaged, earlier._workers.communication
         self._models[module] = model, replacements
+        self._saved.pop(module, None)
         if gossip := gossip_of(model):  # it writes weights in these two contexts only
             gossip.averaged = partial(replacements.ignoring, gossip.averaged)
             gossip._workers.communication = partial(replacements.ignoring, gossip._workers.communication)
@@ -161,7 +164,8 @@ class FinalModels:
 
     def save(self, path: str) -> dict[str, Any]:  # "left_out": bytes; "ranks" whose weights replace a mean
         "Write the averaged models, once on each machine. All workers call it together."
-        states, sizes, ranks = zip(*map(self._final_state, self._models))
+        self._saved = {module: self._saved.get(module) or self._final_state(module) for module in self._models}
+        states, sizes, ranks = zip(*self._saved.values())
         if int(os.environ.get("LOCAL_RANK", dist.get_rank())) == 0:
             _save(states[0] if len(states) == 1 else list(states), path)
         return {"left_out": sum(sizes), "ranks": sorted({rank for rank in ranks if rank is not None})}

@@ -132,7 +132,7 @@ class NetworkCheck:
             (sender, receiver), (_, address) = (self.names[k] for k in pair), self.asked[pair]
             if kind == "connection":
                 return (
-                    f"{sender} does not reach {receiver} at {address}, but the workers of all machines connect to each other, "
+                    f"{sender} does not reach {receiver} at {address}, but all workers connect to each other, "
                     f"at ports that the system chooses; have {receiver}'s firewall admit {sender} "
                     "(sudo ufw allow from its address), or a VPN's hub forward between them."
                 )
