@@ -104,7 +104,7 @@ def _other_word(mine: Errand, theirs: Errand) -> str:  # empty if there is none
             return f"the command has {first} on {mine.name} and {second} on {theirs.name}"
         on_both = means.startswith("contents ") and there.startswith("contents ")
         if Path(first).name == mine.title or (on_both and first.lower().endswith(_DECIDE)):
-            return f"the contents of {first} differ on {mine.name} and {theirs.name}"
+            return f"the file {first} differs on {mine.name} and {theirs.name}"
     return ""
 
 
