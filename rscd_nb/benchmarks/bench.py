@@ -25,21 +25,21 @@ import typer
 
 from ..config import TrainConfig
 from ..core import Stopped, UserError, cores, expand, nearest, read_jsonl, write_atomic
-from ..methods import display_names, in_words, settings_line, strategy_key
+from ..methods import display_names, in_words, settings_line, settings_of, strategy_key
 
 # %% ../../nbs/benchmarks/60_bench.ipynb #030df6b8
 METHODS: dict[str, dict] = {
     "compute only": {"strategy": "none"},
-    "DDP": {"strategy": "allreduce"},
-    "DDP bf16": {"strategy": "allreduce", "wire": "bf16"},
-    **{f"DDP {wire}": {"strategy": "allreduce", "wire": wire} for wire in ("int8", "int4", "int2")},
-    **{f"DDP PowerSGD {r}": {"strategy": "allreduce", "wire": "lowrank", "wire_rank": r} for r in (1, 2, 4, 8, 16)},
-    "local SGD 4": {"strategy": "allreduce", "sync_every": 4},
-    **{f"DiLoCo {wire} {k}": {"strategy": "diloco", "wire": wire, "sync_every": k} for k in (4, 16) for wire in ("fp32", "int4")},
-    "Streaming DiLoCo int4 16": {"strategy": "diloco", "wire": "int4", "sync_every": 16, "fragments": 4, "overlap": 1},
-    "SparseLoCo 30": {"strategy": "diloco", "wire": "topk", "sync_every": 30, "outer_lr": 1.0, "outer_momentum": 0.0},
-    "decent-dp ring": {"strategy": "decent-dp", "topology": "ring"},
-    "decent-dp one-peer-exp": {"strategy": "decent-dp"},
+    "DDP": settings_of("ddp"),
+    "DDP bf16": settings_of("ddp", wire="bf16"),
+    **{f"DDP {wire}": settings_of("ddp", wire=wire) for wire in ("int8", "int4", "int2")},
+    **{f"DDP PowerSGD {r}": settings_of("powersgd", wire_rank=r) for r in (1, 2, 4, 8, 16)},
+    "local SGD 4": settings_of("local-sgd", sync_every=4),
+    **{f"DiLoCo {wire} {k}": settings_of("diloco", wire=wire, sync_every=k) for k in (4, 16) for wire in ("fp32", "int4")},
+    "Streaming DiLoCo int4 16": settings_of("diloco", sync_every=16, fragments=4, overlap=1),
+    "SparseLoCo 30": settings_of("diloco", wire="topk", sync_every=30, outer_lr=1.0, outer_momentum=0.0),
+    "decent-dp ring": settings_of("decent-dp", topology="ring"),
+    "decent-dp one-peer-exp": settings_of("decent-dp"),
     "Gossip ring fp32": {"strategy": "gossip", "topology": "ring"},
     **{
         f"Gossip {wire}" + (f" every {k}" if k > 1 else ""): {"strategy": "gossip", "wire": wire, "wire_rank": 1, "sync_every": k}
@@ -59,10 +59,10 @@ METHODS: dict[str, dict] = {
     },
 }
 MORE_METHODS: dict[str, dict] = {  # that are timed where they are asked for
-    "local SGD 16": {"strategy": "allreduce", "sync_every": 16},
-    "DiLoCo int4 30": {"strategy": "diloco", "wire": "int4", "sync_every": 30},
+    "local SGD 16": settings_of("local-sgd", sync_every=16),
+    "DiLoCo int4 30": settings_of("diloco", sync_every=30),
     "DDP inside machines": {"strategy": "inside"},  # and nothing between them
-    "DDP by machines": {"strategy": "ddp-machines"},  # inside each first, then between them once
+    "DDP by machines": settings_of("ddp-machines"),  # inside each first, then between them once
     **{
         f"{name} int2 between machines{' ATC' * (order == 'atc')}": {"strategy": strategy, "wire": "int2", "order": order, "between": "machines"}
         for name, strategy in (("Gossip", "gossip"), ("GossipDataParallel", "data-parallel"))

@@ -30,7 +30,7 @@ from .options import check_count, check_takes_rank
 from .process_group import gather, keep_group
 from .replicas import shared_parameters, skip_equal_tensors, trained_parameters
 from .transport import Machine, count_workers, swap, whereabouts
-from ..methods import LABELS
+from ..methods import METHODS as _TABLE
 from ..torch_patches import loss_scale, watch_scalers, with_orthogonalize, without_gpu
 
 # %% ../../nbs/distributed/methods.ipynb #0a092824
@@ -256,20 +256,9 @@ class Method:
     defaults: dict[str, Any] = field(default_factory=dict)  # of the wrapper
 
 
-_RARELY = ("compression", "sync_every", "timeout")
-_OF_GOSSIP = (*_RARELY, "compression_rank", "bucket_cap_mb", "topology", "order", "rounds_per_step", "correct_noise")
-_PLAIN_MEAN = {"sync_every": 8, "outer_lr": 1.0, "outer_momentum": 0.0}
-_AS_DECENT_DP = {"compression": "fp32", "order": "awc", "correct_noise": False, "bucket_cap_mb": 25}
-METHODS = {
-    "ddp-machines": Method(LABELS["ddp-machines"], ("compression",)),
-    "ddp": Method(LABELS["ddp"]),
-    "powersgd": Method(LABELS["powersgd"], ("compression_rank",)),
-    "gossip": Method(LABELS["gossip"], _OF_GOSSIP, GossipDataParallel),
-    "local-sgd": Method(LABELS["local-sgd"], _RARELY, DiLoCoDataParallel, _PLAIN_MEAN),
-    "diloco": Method(LABELS["diloco"], _RARELY, DiLoCoDataParallel, {"sync_every": 16, "compression": "int4"}),
-    "decent-dp": Method(LABELS["decent-dp"], ("topology", "timeout"), GossipDataParallel, _AS_DECENT_DP),
-}
-POWERSGD_RANK = 8  # lower ones lost accuracy in the study
+_WRAPPERS = {"": None, "GossipDataParallel": GossipDataParallel, "DiLoCoDataParallel": DiLoCoDataParallel}
+METHODS = {name: Method(row.label, row.options, _WRAPPERS[row.wrapper], row.defaults) for name, row in _TABLE.items()}
+POWERSGD_RANK = _TABLE["powersgd"].settings["wire_rank"]
 
 
 def find_method(name: str) -> Method:  # raises UserError
@@ -333,7 +322,7 @@ def use_method(
 # %% ../../nbs/distributed/methods.ipynb #3498d369
 _NAMES = {other: name for name, other in OTHER_NAMES.items()}  # such as wire for compression
 _OF_DDP = signature(TorchDDP.__init__).parameters.keys() - {"self", "module"}
-_OF_WRAPPERS = {*_OF_GOSSIP, "between", "workers_per_node"}
+_OF_WRAPPERS = {*METHODS["gossip"].options, "between", "workers_per_node"}
 _OF_DILOCO = _OF_WRAPPERS | {"outer_lr", "outer_momentum", "fragments", "overlap"}
 
 
