@@ -101,16 +101,18 @@ class NextCall:
         self._calls = [(vars(module), _Call(self, module)) for module in modules]
 
     def start(self) -> None:
-        "Watch the modules, but for those that were compiled in place."
+        "Watch the modules."
         for attributes, call in self._calls:
-            if attributes.get("_compiled_call_impl") is None:
-                attributes["_compiled_call_impl"] = call
+            if not isinstance(compiled := attributes.get("_compiled_call_impl"), _Call):
+                call.compiled, attributes["_compiled_call_impl"] = compiled, call
 
     def stop(self) -> None:
         "Leave the modules as they were."
         for attributes, call in self._calls:
             if attributes.get("_compiled_call_impl") is call:
                 del attributes["_compiled_call_impl"]
+                if call.compiled:
+                    attributes["_compiled_call_impl"] = call.compiled
 
 
 class _Call:
@@ -118,6 +120,7 @@ class _Call:
 
     def __init__(self, watch: NextCall, module: Any) -> None:
         self.watch, self.module = weakref.proxy(watch), module
+        self.compiled: Callable | None = None  # what `module.compile()` has put in its place
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         import torch
@@ -126,7 +129,7 @@ class _Call:
             self.watch.stop()
             if self.watch.pid == os.getpid():  # a loader's forked worker shares the parent's sockets
                 self.watch.tell()
-        return self.module._call_impl(*args, **kwargs)
+        return (self.compiled or self.module._call_impl)(*args, **kwargs)
 
     def __reduce__(self) -> tuple[type, tuple]:
         return type(None), ()

@@ -27,6 +27,12 @@ from .workers import Workers
 # %% ../../nbs/distributed/buffers.ipynb #1b8e8d3d
 _SHARE = 0.01  # of the time, for looking whether rank 0 has changed buffers
 _PASSES = 32  # after which the others look in any case
+_PART = 2**20  # bytes under one key: a TCPStore takes 8 MiB at most
+
+
+def _keys(place: int | str, parts: int) -> list[str]:
+    "Of a buffer in the store."
+    return [f"buffers/{place}/{part}-of-{parts}" for part in range(parts)]
 
 
 class Buffers:
@@ -43,7 +49,7 @@ class Buffers:
         ignored = set(map(id, module.buffers())) - set(map(id, shared_buffers(module).values()))
         self._places = [(m._buffers, name) for m in layers for name, b in m._buffers.items() if id(b) not in ignored]
         self._seen = self._state()  # before the loop could change them
-        self._changes: dict[str, int] = {}  # by place: how many rank 0 has written, as far as this worker has read
+        self._changes: dict[str, tuple[int, int]] = {}  # by place: the latest that was written or read, and its parts
         self._asked, self._cost = 0.0, 1.0  # when the others looked, and the least seconds that it took
         self._passes = 0  # since then
         self._waiting: list[tuple[int, int, Tensor]] = []  # backward passes before a change, its place and value
@@ -92,25 +98,30 @@ class Buffers:
 
     def _tell(self, passes: int) -> None:
         "Write down the buffers that the loop has changed, over their earlier values."
-        now, store = self._state(), self.workers.store
-        changed = [k for k, (before, after) in enumerate(zip(self._seen, now)) if before != after]
-        self._seen = now
-        for k in changed:
-            if (buffer := self._places[k][0].get(self._places[k][1])) is not None:
-                self._changes[str(k)] = number = self._changes.get(str(k), 0) + 1
-                torch.save([number, passes, buffer.detach().cpu().clone()], file := io.BytesIO())
-                store.set(f"buffers/{k}", file.getvalue())  # ty: ignore[invalid-argument-type]
-        if changed:
-            store.set("buffers", json.dumps(self._changes))
+        store: Any = self.workers.store
+        before, self._seen = self._seen, self._state()
+        for k, (buffers, name) in enumerate(self._places):
+            if before[k] != self._seen[k] and (buffer := buffers.get(name)) is not None:
+                number = self._changes.get(str(k), (0, 0))[0] + 1
+                torch.save([passes, buffer.detach().cpu().clone()], file := io.BytesIO())
+                file.seek(0)
+                parts = list(iter(partial(file.read, _PART), b""))
+                self._changes[str(k)] = number, len(parts)
+                for key, part in zip(_keys(k, len(parts)), parts):
+                    store.set(key, number.to_bytes(8, "big") + part)
+                store.set("buffers", json.dumps(self._changes))
 
     def _read(self) -> None:
         "Fetch the buffers that rank 0 has changed since the last time."
-        store = self.workers.store
+        store: Any = self.workers.store
         written = json.loads(store.get("buffers")) if store.check(["buffers"]) else {}
-        for k, number in written.items():
-            if number > self._changes.get(k, 0):
-                self._changes[k], passes, value = torch.load(io.BytesIO(store.get(f"buffers/{k}")), weights_only=True)
-                self._waiting.append((passes, int(k), value))
+        for k, (number, count) in written.items():
+            if number > self._changes.get(k, (0, 0))[0]:
+                parts = store.multi_get(_keys(k, count))
+                if len({part[:8] for part in parts}) == 1:  # else rank 0 is writing the next change
+                    self._changes[k] = int.from_bytes(parts[0][:8], "big"), count
+                    passes, value = torch.load(io.BytesIO(b"".join(part[8:] for part in parts)), weights_only=True)
+                    self._waiting.append((passes, int(k), value))
         self._waiting.sort(key=lambda change: change[0])
 
     @torch.no_grad()
