@@ -26,7 +26,7 @@ LONGEST = (  # begin first, so that no core is idle at the end; each of xdist's 
     "training_loops",
     "experiments/loop",
     "pages",
-    "58_run",
+    "scripts/run",
     "52_launch",
     "slow/compare",
     "slow/stored",
@@ -38,7 +38,10 @@ LONGEST = (  # begin first, so that no core is idle at the end; each of xdist's 
     "43_rejoin",
     "light",
 )
-DISTRIBUTED = r"07_torch_patches|distributed/|algorithms/|jobs/5[67]_|8[23]_"  # how their names begin
+DISTRIBUTED = (  # how their names begin
+    r"07_torch_patches|distributed/|algorithms/|8[23]_|"
+    r"jobs/machines|launcher/(agent|job_spec|rendezvous)|scripts/(patch_ddp|worker)"
+)
 PAGES = ("index.ipynb", "method.ipynb", "results.ipynb", "runs_method.ipynb", "runs_results.ipynb")  # of reports
 COPY = (
     'set -e; tmp=$(mktemp -d); trap "rm -rf $tmp" EXIT; '

@@ -94,6 +94,35 @@ website:
           - distributed/several_machines.ipynb
           - distributed/other_loops.ipynb
           - distributed/ddp_parity.ipynb
+      - section: Launcher
+        contents:
+          - launcher/rendezvous.ipynb
+          - launcher/job_spec.ipynb
+          - launcher/server.ipynb
+          - launcher/client.ipynb
+          - launcher/connection.ipynb
+          - launcher/network_check.ipynb
+          - launcher/attempt.ipynb
+          - launcher/outcome.ipynb
+          - launcher/agent.ipynb
+          - launcher/cluster.ipynb
+          - launcher/progress.ipynb
+          - launcher/status_line.ipynb
+      - section: Running and comparing scripts
+        contents:
+          - scripts/run.ipynb
+          - scripts/worker.ipynb
+          - scripts/patch_ddp.ipynb
+          - scripts/traffic.ipynb
+          - scripts/final_model.ipynb
+          - scripts/compare.ipynb
+          - scripts/recorder.ipynb
+          - scripts/verdict.ipynb
+          - scripts/file_guard.ipynb
+          - scripts/file_changes.ipynb
+          - scripts/system_calls.ipynb
+          - scripts/saved_files.ipynb
+          - scripts/rollback.ipynb
       - section: Training strategies
         contents:
           - algorithms/strategy.ipynb
@@ -117,7 +146,6 @@ website:
           - training/resuming.ipynb
           - training/run_summary.ipynb
           - training/03_pauses.ipynb
-          - training/pace.ipynb
           - training/42_checkpoint.ipynb
           - training/43_agreement.ipynb
           - training/43_rejoin.ipynb
@@ -137,37 +165,15 @@ website:
           - inference/photo_page.ipynb
           - inference/workbook.ipynb
           - inference/classify.ipynb
-      - section: Launching and jobs
+      - section: Jobs
         contents:
-          - jobs/50_cluster.ipynb
           - jobs/51_processes.ipynb
           - jobs/51_stopped.ipynb
-          - jobs/outcome.ipynb
           - jobs/52_launch.ipynb
           - jobs/53_netlab.ipynb
           - jobs/54_slurmlab.ipynb
           - jobs/55_sweep.ipynb
-          - jobs/56_in_place.ipynb
-          - jobs/connection.ipynb
-          - jobs/56_meet.ipynb
-          - jobs/network_check.ipynb
-          - jobs/57_script.ipynb
-          - jobs/traffic.ipynb
-          - jobs/final_model.ipynb
-          - jobs/status_line.ipynb
-          - jobs/attempt.ipynb
-          - jobs/host.ipynb
-          - jobs/guest.ipynb
-          - jobs/57_together.ipynb
-          - jobs/58_run.ipynb
-          - jobs/system_calls.ipynb
-          - jobs/file_changes.ipynb
-          - jobs/saved_files.ipynb
-          - jobs/rollback.ipynb
-          - jobs/file_guard.ipynb
-          - jobs/trial_recorder.ipynb
-          - jobs/verdict.ipynb
-          - jobs/trials.ipynb
+          - jobs/machines.ipynb
           - jobs/59_progress.ipynb
       - section: Benchmarks
         contents:

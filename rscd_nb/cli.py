@@ -201,10 +201,10 @@ def train(
     """
     if machines:
         os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")  # as for rscd run
-    from rscd_nb.jobs.cluster import Cluster, mention_other_nodes
+    from rscd_nb.launcher.cluster import Cluster, mention_other_nodes
     from rscd_nb.jobs.launch import config_of_job, getting_on, launch
-    from rscd_nb.jobs.meet import check_training_together, errand_of_training, settings_for_machines
-    from rscd_nb.jobs.together import together
+    from rscd_nb.jobs.machines import check_training_together, errand_of_training, settings_for_machines
+    from rscd_nb.launcher.rendezvous import together
     from rscd_nb.jobs.netlab import train_in_network
     from rscd_nb.data.class_folders import warn_if_split_is_stale
     from rscd_nb.data.stand_in import write_missing
@@ -293,21 +293,22 @@ def run_command(
     """
     if machines:
         os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")  # read by torch's import: else it warns of each machine whose address has no name
-    from rscd_nb.jobs.run import check_script, plan_for, run_script, workers_here
+    from rscd_nb.scripts.run import check_script, plan_for, run_plan, workers_here
 
     options = {"compression": compression, "compression_rank": compression_rank, "topology": topology, "order": order, "sync_every": sync_every, "rounds_per_step": rounds_per_step, "timeout": timeout, "bucket_cap_mb": bucket_cap_mb}
     given = {name: value for name, value in options.items() if value is not None} | ({"correct_noise": False} if uncorrected else {})
     if ddp and method not in (None, "ddp"):
         raise UserError(f"--ddp and --method {method} name two methods; leave one out.")
     plan = plan_for(method or ("ddp" if ddp else "gossip"), given, on_machines=bool(machines))
+    plan.method, plan.save_mean, plan.starts_workers = method or "", str(save_mean or ""), starts_workers  # without --method, a script keeps the method that it chooses
     words = [*["-m"] * module, script, *(arguments or ())]
     check_script(words)
     if starts_workers and machines:
         raise UserError("a script that spawns its own workers does its own rendezvous: leave out --machines, or --starts-workers.")
-    from rscd_nb.jobs.meet import check_script_together, errand_of_script
-    from rscd_nb.jobs.together import together
+    from rscd_nb.launcher.job_spec import check_script_together, errand_of_script
+    from rscd_nb.launcher.rendezvous import together
 
-    start = lambda cluster: run_script(words, nproc or workers_here(), plan.gossip, save_mean or "", starts_workers, cluster, method or "", plan.ddp_options)
+    start = lambda cluster: run_plan(words, nproc or workers_here(), plan, cluster)
     errand = lambda: errand_of_script(words, machines, nproc or workers_here(), {"--method": plan.name, "--save-mean": "set" if save_mean else "not set", **given})
     for line in together(start, machines, meet, errand, partial(check_script_together, plan.gossip or {}), timeout=timeout or 600, resumes=resumes):
         print(f"rscd run: {line}")
@@ -337,7 +338,7 @@ def compare_command(
     rscd compare --for 30m --machines 2 --meet desk1 train.py
     """
     os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")  # as in `run_command`
-    from rscd_nb.jobs.trials import Comparison, parse_duration
+    from rscd_nb.scripts.compare import Comparison, parse_duration
 
     words = [*["-m"] * module, script, *(arguments or ())]
     Comparison(words, parse_duration(duration), out, nproc, machines, meet, (methods or "").replace(",", " ").split()).run(anew)
@@ -718,7 +719,7 @@ _TRAINING = ("train", "sweep", "quickstart", "study", "run", "compare", "bench")
 def main() -> None:
     """The `rscd` program. It ends with 0, 1 (a run failed), 2 (a mistake to mend), 75 (stopped as asked; the same command goes on) or 76 (a worker died, and no restart helped)."""
     os.environ["MPLBACKEND"] = "agg"  # pictures go to files; an IDE's backend may not be there
-    from rscd_nb.jobs.outcome import RunFailed, exit_code
+    from rscd_nb.launcher.outcome import RunFailed, exit_code
 
     outlive_terminal()
     for stream in (sys.stdout, sys.stderr):

@@ -8,7 +8,11 @@ import rscd_nb
 
 PACKAGE = Path(rscd_nb.__file__).parent
 # "": rscd_nb itself
-FLOORS = ("", "data", "models", "distributed", "algorithms", "training", "inference", "jobs", "benchmarks", "analysis")
+LIBRARY = ("distributed", "launcher", "scripts")
+STUDY = ("data", "models", "algorithms", "training", "inference", "jobs", "benchmarks", "analysis")
+FLOORS = ("", *LIBRARY, *STUDY)
+BASE = ("core", "signals", "torch_patches", "methods", "released")  # what the library may import of rscd_nb itself
+KNOWN = {"distributed": ("config.", "models.noise.")}  # imports of the study that remain
 TOP = {
     "__init__",
     "_modidx",
@@ -39,13 +43,18 @@ def imports(name: str, source: str) -> set[str]:
             found |= {alias.name for alias in node.names}
         elif isinstance(node, ast.Constant) and isinstance(node.value, str) and node.value.startswith("rscd_nb."):
             found |= {node.value} - {"rscd_nb.cli"}
-    return {target.removeprefix("rscd_nb.") for target in found if target.startswith("rscd_nb.")}
+    return {target.removeprefix("rscd_nb.") for target in found if target.startswith("rscd_nb.")} - {""}
 
 
 def floor(name: str) -> int:
     """The place of a module's package in FLOORS."""
     package = name.split(".")[0]
     return FLOORS.index(package) if package in FLOORS else len(FLOORS) if package in TOP else 0
+
+
+def without_known(name: str, targets: set[str]) -> set[str]:
+    """A module's imports, but for those in KNOWN."""
+    return {target for target in targets if not target.startswith(KNOWN.get(name.split(".")[0], ()))}
 
 
 class Floors(unittest.TestCase):
@@ -58,7 +67,15 @@ class Floors(unittest.TestCase):
         for name, path in modules().items():
             up = {target for target in imports(name, path.read_text()) if floor(target) > floor(name)}
             with self.subTest(name):
-                self.assertEqual(up, set())
+                self.assertEqual(without_known(name, up), set())
+
+    def test_library_does_not_import_the_study(self):
+        for name, path in modules().items():
+            if name.split(".")[0] in BASE + LIBRARY:
+                found = imports(name, path.read_text())
+                outside = {target for target in found if target.split(".")[0] not in BASE + LIBRARY}
+                with self.subTest(name):
+                    self.assertEqual(without_known(name, outside), set())
 
     def test_imports_are_found(self):
         source = "from ..jobs import launch\nfrom .wire import Wire\ndef f():\n    import rscd_nb.cli"

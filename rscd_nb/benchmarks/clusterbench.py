@@ -26,7 +26,7 @@ from tqdm import tqdm
 
 from .bench import METHODS, Journal, Out, announce, bench_names, chosen, circumstances, going_on, interleaved, save_bench, with_settings
 from .steps import clock, set_up, slowest, time_steps
-from ..jobs.cluster import Cluster
+from ..launcher.cluster import Cluster
 from ..config import TrainConfig, load_config, sized
 from ..core import UserError, check_folder, expand
 from ..distributed.transport import swap

@@ -31,7 +31,7 @@ import rscd_nb
 from ..config import Config
 from ..core import UserError, read_jsonl, write_atomic, writing
 from ..distributed.process_group import World
-from .pace import Pace
+from ..launcher.progress import Pace
 
 PACKAGES = ("rscd-nb", "torch", "torchvision", "decent-dp", "nvidia-dali-cuda110", "nvidia-dali-cuda120", "nvidia-dali-cuda130")  # their versions are recorded
 
