@@ -101,6 +101,7 @@ website:
           - launcher/server.ipynb
           - launcher/client.ipynb
           - launcher/connection.ipynb
+          - launcher/clock.ipynb
           - launcher/network_check.ipynb
           - launcher/attempt.ipynb
           - launcher/outcome.ipynb

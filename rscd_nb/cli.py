@@ -203,7 +203,7 @@ def train(
         os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")  # as for rscd run
     from rscd_nb.launcher.cluster import Cluster, mention_other_nodes
     from rscd_nb.jobs.launch import config_of_job, getting_on, launch
-    from rscd_nb.jobs.machines import check_training_together, errand_of_training, settings_for_machines
+    from rscd_nb.jobs.machines import check_training_together, spec_of_training, settings_for_machines
     from rscd_nb.launcher.rendezvous import together
     from rscd_nb.jobs.netlab import train_in_network
     from rscd_nb.data.class_folders import warn_if_split_is_stale
@@ -251,7 +251,7 @@ def train(
     if network:
         run_dir = train_in_network(cfg, nproc, runs, network, restarts)
     else:
-        run_dir = together(start, machines, meet, lambda: errand_of_training(cfg, machines, nproc, runs), partial(check_training_together, cfg), restarts, cfg.train.timeout)
+        run_dir = together(start, machines, meet, lambda: spec_of_training(cfg, machines, nproc, runs), partial(check_training_together, cfg), restarts, cfg.train.timeout)
     if cluster is None or cluster.node == 0:
         print(f"record, notebooks, logs and model are in {run_dir}")
 
@@ -305,11 +305,11 @@ def run_command(
     check_script(words)
     if starts_workers and machines:
         raise UserError("a script that spawns its own workers does its own rendezvous: leave out --machines, or --starts-workers.")
-    from rscd_nb.launcher.job_spec import check_script_together, errand_of_script
+    from rscd_nb.launcher.job_spec import check_script_together, spec_of_script
     from rscd_nb.launcher.rendezvous import together
 
     start = lambda cluster: run_plan(words, nproc or workers_here(), plan, cluster)
-    errand = lambda: errand_of_script(words, machines, nproc or workers_here(), {"--method": plan.name, "--save-mean": "set" if save_mean else "not set", **given})
+    errand = lambda: spec_of_script(words, machines, nproc or workers_here(), {"--method": plan.name, "--save-mean": "set" if save_mean else "not set", **given})
     for line in together(start, machines, meet, errand, partial(check_script_together, plan.gossip or {}), timeout=timeout or 600, resumes=resumes):
         print(f"rscd run: {line}")
 

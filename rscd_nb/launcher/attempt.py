@@ -16,6 +16,7 @@ from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
+from enum import StrEnum
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -24,12 +25,25 @@ from loguru import logger
 from ..core import Stopped, UserError
 from .agent import environment_with
 from .cluster import Cluster
-from .job_spec import Errand, fewest_and_most
+from .job_spec import JobSpec, fewest_and_most
 from .outcome import How, Interrupted, Outcome, RunFailed, WorkerDied
 from .progress import forget_notes, notes
 from .status_line import StatusLine, pace_here
 
 # %% ../../nbs/launcher/attempt.ipynb #6cb26193
+class NodeState(StrEnum):
+    "The state of a machine in an attempt. Clients send these values to the server."
+
+    STARTING = "starting"  # has its rank
+    READY = "ready"  # waits to start its workers, or runs them
+    FINISHED = "finished"  # this and the next three: the `Outcome` of its workers
+    STOPPED = "stopped"
+    RETRY = "retry"
+    FAILED = "failed"
+    LEFT = "left"  # stopped by its user
+    LOST = "lost"  # its connection has ended, or was silent for too long
+
+
 class Group(Protocol):
     "The machines that train together, as one of them sees them."
 
@@ -44,11 +58,11 @@ class Group(Protocol):
     def leave(self) -> None: ...  # as its user asked
 
 
-def place_of(told: dict[str, Any], errand: Errand, host: str) -> Cluster:
+def place_of(told: dict[str, Any], spec: JobSpec, host: str) -> Cluster:
     "This machine's place in an attempt."
     names, workers = tuple(told["names"]), tuple(told["workers"])
-    least, most = fewest_and_most(errand.machines)
-    place = Cluster(len(names), told["node"], errand.name, host, told["port"], told["job"], names, own_folders=True)
+    least, most = fewest_and_most(spec.machines)
+    place = Cluster(len(names), told["node"], spec.name, host, told["port"], told["job"], names, own_folders=True)
     return replace(place, workers=workers, varies=least < most)
 
 

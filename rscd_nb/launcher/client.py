@@ -14,30 +14,31 @@ from typing import Any
 from loguru import logger
 
 from ..core import UserError
-from .attempt import conclude, error_for, mistake_in, place_of
+from .attempt import NodeState, conclude, error_for, mistake_in, place_of
+from .clock import CLOCK
 from .cluster import Cluster
 from .connection import Connection, arrive, is_own_address, owner_of, place_name
-from .job_spec import Errand
+from .job_spec import JobSpec
 from .network_check import Listener, address_for_workers, try_connection
 from .outcome import How, Outcome
 
 # %% ../../nbs/launcher/client.ipynb #73aa486b
-_GREETING = 8.0  # seconds in which the machine where all meet answers
+_GREETING = 8.0  # seconds in which the server answers
 _SILENCE = 20.0  # seconds without an answer that the user hears of
 _TRIES = 20  # connections that may be closed without a word
 
 
-class Guest:
-    "A machine that goes where all meet."
+class RendezvousClient:
+    "Connects to the rendezvous server, and follows its decisions."
 
     def __init__(
         self,
-        errand: Callable[[], Errand],  # tells what is to be done
+        spec: Callable[[], JobSpec],  # tells what is to be done
         place: tuple[str, int],  # name or address, and port
         timeout: float = 600,  # seconds that workers wait for each other
     ) -> None:
-        self.make_errand, self.place, self.timeout = errand, place, timeout
-        self.errand: Errand | None = None
+        self.make_spec, self.place, self.timeout = spec, place, timeout
+        self.spec: JobSpec | None = None
         self.name = place_name(*place)
         self.connection: Connection | None = None
         self.told: dict[str, Any] = {}  # the place in the next attempt
@@ -68,10 +69,10 @@ class Guest:
                 raise error_for(self.how, why)
             if not self.told:
                 time.sleep(0.5)
-        assert self.errand and self.connection
+        assert self.spec and self.connection
         told, self.told, self.order, self._line = self.told, {}, "", ""
         self.is_open.clear()
-        return place_of(told, self.errand, self.connection.there)
+        return place_of(told, self.spec, self.connection.there)
 
     def is_greeted(self) -> bool:
         "Go where all meet, and wait for an answer; False if the connection ends without one."
@@ -85,12 +86,12 @@ class Guest:
 
     def _arrive(self) -> None:
         "Go where all meet, and tell what this machine is about to do."
-        self.errand = self.errand or self.make_errand()
+        self.spec = self.spec or self.make_spec()
         self.connection = arrive(*self.place, self._say)
         self._trials = self._trials or Listener(self.connection.here)
         listens = [address_for_workers(self.connection.here), self._trials.port]
-        self.connection.send(**vars(self.errand), listens=listens)
-        if not self.connection.has_news(_GREETING):
+        self.connection.send(**vars(self.spec), listens=listens)
+        if not self.connection.has_news(_GREETING / CLOCK.speed):
             self._say(f"{self.name} accepts connections and does not answer{self._owner()}")
 
     def _owner(self) -> str:
@@ -118,7 +119,7 @@ class Guest:
         "End the connection. What this machine is to do is told anew when it comes again."
         if self.connection:
             self.connection.close()
-        self.connection = self.errand = None
+        self.connection = self.spec = None
 
     def _try(self, number: int, address: str, port: int) -> None:
         "Try the connection to another machine, and tell what was found."
@@ -149,7 +150,7 @@ class Guest:
                 self._take(message)
 
     def _take(self, message: dict[str, Any]) -> None:
-        "Note what the machine where all meet has decided."
+        "Note what the server has decided."
         self.told, self.over = message.get("begin", self.told), message.get("over", self.over)
         self.order, self._line = message.get("order", self.order), message.get("line", self._line)
         self.how = message.get("how", self.how)
@@ -159,7 +160,7 @@ class Guest:
     def tell_ready(self) -> None:
         "This machine is ready to start workers."
         if self.connection:
-            self.connection.send(part="ready")
+            self.connection.send(part=NodeState.READY)
 
     def hear(self, seconds: float) -> str:
         "Listen for a while; what is to become of workers."
@@ -171,7 +172,7 @@ class Guest:
         return self.order
 
     def tell_pace(self, pace: dict[str, Any]) -> str:
-        "A line about all machines, as the one where all meet has it."
+        "A line about all machines, as the server has it."
         if self.connection and self.connection.silence() < _GREETING:  # or else much would wait to be sent
             self.connection.send(pace=pace)
         return self._line
@@ -191,5 +192,5 @@ class Guest:
     def leave(self) -> None:
         "Stop, as this machine's user wants."
         if self.connection:
-            self.connection.send(part="left")
+            self.connection.send(part=NodeState.LEFT)
             self._hang_up()

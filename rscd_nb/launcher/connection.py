@@ -23,10 +23,12 @@ from typing import Any
 import psutil
 
 from ..core import UserError
+from .clock import CLOCK
 
 # %% ../../nbs/launcher/connection.ipynb #f132f1c6
 _LONGEST = 1 << 16  # bytes of a message
-_ASK = {"TCP_KEEPIDLE": 5, "TCP_KEEPINTVL": 5, "TCP_USER_TIMEOUT": 24 * 3600 * 1000}  # seconds; milliseconds
+_KEEPALIVE = 5  # seconds between two probes
+_USER_TIMEOUT = 24 * 3600 * 1000  # milliseconds until the kernel gives up
 _LAST_ANSWER = 8 + 12 * 4  # where Linux's tcp_info has it, in bytes; milliseconds
 
 
@@ -39,8 +41,9 @@ class Connection:
     ) -> None:
         self._stream, self._lock = stream, threading.Lock()
         stream.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        for option, value in _ASK.items():
-            stream.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), value)
+        stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, _USER_TIMEOUT)
+        for option in (socket.TCP_KEEPIDLE, socket.TCP_KEEPINTVL):
+            stream.setsockopt(socket.IPPROTO_TCP, option, max(1, int(_KEEPALIVE / CLOCK.speed)))
         self.here, self.there = (_plain(end[0]) for end in (stream.getsockname(), stream.getpeername()))
 
     def fileno(self) -> int:
@@ -82,11 +85,11 @@ class Connection:
         "Whether a message has arrived, or the connection has ended."
         return bool(select.select([self], [], [], seconds)[0])
 
-    def silence(self) -> float:  # seconds
+    def silence(self) -> float:  # seconds of `CLOCK`
         "For how long the other machine has not answered."
         with suppress(OSError):  # it has ended
             facts = self._stream.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 104)
-            return struct.unpack_from("I", facts, _LAST_ANSWER)[0] / 1000
+            return struct.unpack_from("I", facts, _LAST_ANSWER)[0] / 1000 * CLOCK.speed
         return 0.0
 
     def close(self) -> None:

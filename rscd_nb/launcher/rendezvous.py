@@ -14,20 +14,20 @@ from typing import TypeVar
 from ..core import UserError
 from .agent import environment_with
 from .attempt import Group, take_part
-from .client import Guest
+from .client import RendezvousClient
 from .cluster import Cluster, check_interfaces
 from .connection import addresses_of, is_own_address, listen, parse_place
-from .job_spec import Errand, fewest_and_most
+from .job_spec import JobSpec, fewest_and_most
 from .outcome import run_attempts
 from .progress import may_restart
-from .server import Check, Door, Host
+from .server import Check, NodeRegistry, RendezvousServer
 
 Result = TypeVar("Result")
 
 # %% ../../nbs/launcher/rendezvous.ipynb #2cfbb586
 def _enter(
     place: str,  # as on the command line
-    make_errand: Callable[[], Errand],
+    make_spec: Callable[[], JobSpec],
     check: Check,
     restarts: int,
     timeout: float,
@@ -36,22 +36,24 @@ def _enter(
     "Listen where all meet, or go there."
     host, port = parse_place(place)
     own = [address for address in addresses_of(host) if is_own_address(address)]
-    guest = Guest(make_errand, (host, port), timeout)
+    client = RendezvousClient(make_spec, (host, port), timeout)
     for _ in range(3 if own else 0):  # whoever has the port may be ended, as the user is told to do
-        errand = guest.errand = make_errand()  # takes a while, in which nobody would be answered
+        spec = client.spec = make_spec()  # takes a while, in which nobody would be answered
         if listener := listen(own[0], port):
             may_begin_again = (lambda: True) if resumes else may_restart
-            return Host(Door(errand, (host, port), listener, check), restarts, timeout, may_begin_again)
-        if guest.is_greeted():
+            return RendezvousServer(
+                NodeRegistry(spec, (host, port), listener, check), restarts, timeout, may_begin_again
+            )
+        if client.is_greeted():
             break
-    return guest
+    return client
 
 
 def together(
     run: Callable[[Cluster | None], Result],  # what each machine does; called again when others have come or gone
     machines: str | None,  # how many, as on the command line: 2, or 1:4; None: this machine alone
     place: str | None,  # one of them, and a port if that is not `PORT`: desk1, 192.168.1.5:29400
-    errand: Callable[[], Errand],  # tells what is to be done
+    errand: Callable[[], JobSpec],  # tells what is to be done
     check: Check = lambda errands: None,  # refuses machines that cannot do it together
     restarts: int = 0,  # when workers die and no machine is lost, begin again so many times in a row
     timeout: float = 600,  # seconds that workers wait for each other, and launchers for a machine that is silent

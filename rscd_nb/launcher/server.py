@@ -11,7 +11,6 @@ import os
 import select
 import socket
 import threading
-import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any
@@ -19,36 +18,37 @@ from typing import Any
 from loguru import logger
 
 from ..core import UserError
-from .attempt import conclude, mistake_in, place_of
+from .attempt import NodeState, conclude, mistake_in, place_of
+from .clock import CLOCK
 from .cluster import Cluster, interface_addresses
 from .connection import Connection, free_ports, place_name
-from .job_spec import Errand, difference, fewest_and_most, listed, refusal
+from .job_spec import JobSpec, difference, fewest_and_most, listed, refusal
 from .network_check import Listener, NetworkCheck, address_for_workers, try_connection
 from .outcome import Deaths, How, Outcome
 from .status_line import pace_in_words
 
 # %% ../../nbs/launcher/server.ipynb #6fd30c38
-Check = Callable[[Sequence[Errand]], None]  # refuses machines that cannot do something together, by a UserError
+Check = Callable[[Sequence[JobSpec]], None]  # refuses machines that cannot do something together, by a UserError
 
 
 _SMALL = 500  # bytes of a packet: such ones pass where a tunnel drops large ones, and machines can say so
 
 
-class Door:
-    "Where machines arrive, and are compared with the one that listens."
+class NodeRegistry:
+    "The connected machines: admits those whose job is the same, and tests their links."
 
     def __init__(
         self,
-        errand: Errand,  # of this machine
+        spec: JobSpec,  # of this machine
         place: tuple[str, int],  # name or address, and port
         listener: socket.socket,
         check: Check,
     ) -> None:
-        self.errand, self.place, self.listener, self.check = errand, place, listener, check
-        self.least, self.most = fewest_and_most(errand.machines)
-        self.guests: dict[Connection, Errand] = {}  # in the order in which they came
-        self.came = time.monotonic()  # when the last one did
-        self.network = NetworkCheck({0: errand.name})
+        self.spec, self.place, self.listener, self.check = spec, place, listener, check
+        self.least, self.most = fewest_and_most(spec.machines)
+        self.clients: dict[Connection, JobSpec] = {}  # in the order in which they came
+        self.came = CLOCK.now()  # when the last one did
+        self.network = NetworkCheck({0: spec.name})
         self._numbers: dict[Connection, int] = {}  # in the network check
         self._next_number = itertools.count(1)
         self._trials = Listener(listener.getsockname()[0])
@@ -57,8 +57,8 @@ class Door:
     def say(self, sentence: str) -> None:
         "Tell the users of all machines."
         logger.info(sentence)
-        for guest in self.guests:
-            guest.send(say=sentence)
+        for client in self.clients:
+            client.send(say=sentence)
 
     def admit(self) -> None:
         "Hear what a machine is about to do, and keep it if that is the same."
@@ -66,11 +66,11 @@ class Door:
             connection = Connection(self.listener.accept()[0])
         except OSError:  # it has gone already
             return
-        connection.send(host=self.errand.name)
+        connection.send(host=self.spec.name)
         try:
             told = connection.receive()
-            guest = Errand(**{name: told[name] for name in Errand.__dataclass_fields__ if name in told})
-            sentence = refusal(self.errand, guest, self.place)
+            client = JobSpec(**{name: told[name] for name in JobSpec.__dataclass_fields__ if name in told})
+            sentence = refusal(self.spec, client, self.place)
             address, port = told["listens"]
         except (OSError, ValueError, TypeError, AttributeError, KeyError):  # somebody else
             connection.close()
@@ -80,25 +80,25 @@ class Door:
             connection.send(differs=sentence)
             connection.close()
             return
-        is_second = guest.where in [one.where for one in self._all().values()]
-        if guest.name in [one.name for one in self._all().values()]:
-            guest.name += f" (process {guest.process})" if is_second else f" ({connection.there})"
+        is_second = client.where in [one.where for one in self._all().values()]
+        if client.name in [one.name for one in self._all().values()]:
+            client.name += f" (process {client.process})" if is_second else f" ({connection.there})"
         self._numbers[connection] = number = next(self._next_number)
-        self.network.names[number], self.network.places[number] = guest.name, (address, port)
-        self.guests[connection], self.came = guest, time.monotonic()
-        for other in (None, *self.guests):
+        self.network.names[number], self.network.places[number] = client.name, (address, port)
+        self.clients[connection], self.came = client, CLOCK.now()
+        for other in (None, *self.clients):
             if other is not connection:
                 self._try_network(connection, other)
                 self._try_network(other, connection)
-        self.say(f"{guest.name} has connected")
-        if remark := difference(self.errand.mentioned, guest.mentioned, (self.errand.name, guest.name)):
+        self.say(f"{client.name} has connected")
+        if remark := difference(self.spec.mentioned, client.mentioned, (self.spec.name, client.name)):
             self.say(f"{remark}; this may be intended")
         if is_second:
-            self.say(f"{guest.name} is on the same machine as another launcher")
+            self.say(f"{client.name} is on the same machine as another launcher")
 
-    def _all(self) -> dict[Connection | None, Errand]:
+    def _all(self) -> dict[Connection | None, JobSpec]:
         "What each machine is about to do; None is this one."
-        return {None: self.errand, **self.guests}
+        return {None: self.spec, **self.clients}
 
     def _try_network(self, sender: Connection | None, receiver: Connection | None) -> None:
         "Have a machine try its connection to another; None is this one."
@@ -119,20 +119,20 @@ class Door:
         "Try this machine's own connection to another."
         self.network.found[pair] = try_connection(*place)
 
-    def hear_of_trial(self, guest: Connection, receiver: int, found: dict[str, Any]) -> None:
+    def hear_of_trial(self, client: Connection, receiver: int, found: dict[str, Any]) -> None:
         "Note what a machine has found out about its connection to another."
-        self.network.found[self._numbers[guest], receiver] = found
+        self.network.found[self._numbers[client], receiver] = found
 
-    def numbers(self, guests: Sequence[Connection]) -> list[int]:
+    def numbers(self, clients: Sequence[Connection]) -> list[int]:
         "This machine and others, as the network check knows them."
-        return [0, *(self._numbers[guest] for guest in guests)]
+        return [0, *(self._numbers[client] for client in clients)]
 
-    def choose(self) -> tuple[list[Connection], str]:  # guests, and why not all; raises UserError
+    def choose(self) -> tuple[list[Connection], str]:  # clients, and why not all; raises UserError
         "As many as can take part."
-        some, why = list(self.guests)[: self.most - 1], f"there are {self.most} machines already"
+        some, why = list(self.clients)[: self.most - 1], f"there are {self.most} machines already"
         while True:
             try:
-                self.check([self.errand, *(self.guests[guest] for guest in some)])
+                self.check([self.spec, *(self.clients[client] for client in some)])
                 if fault := self.network.fault(self.numbers(some)):
                     raise UserError(fault)
                 return some, why
@@ -143,14 +143,14 @@ class Door:
 
     def tell_who_waits(self, members: list[Connection], why: str) -> None:
         "Name machines that cannot take part now."
-        if names := [errand.name for guest, errand in self.guests.items() if guest not in members]:
+        if names := [spec.name for client, spec in self.clients.items() if client not in members]:
             self.say(f"{listed(names)} must wait: {why}")
 
     def close(self, **message: str) -> None:
         "Tell all others why they part, and hang up."
-        for guest in self.guests:
-            guest.send(**message)
-            guest.close()
+        for client in self.clients:
+            client.send(**message)
+            client.close()
         self.listener.close()
 
 # %% ../../nbs/launcher/server.ipynb #76c86543
@@ -159,27 +159,28 @@ _PATIENCE = 10.0  # seconds in which workers notice by themselves that others ha
 _MOMENT = 3.0  # seconds in which others may come with a newcomer
 _SILENCE = 20.0  # seconds without an answer that the user hears of
 _AWAY = 60.0  # seconds without an answer after which others go on, if they can
-_RUNS = ("", "ready")  # parts that have not ended
+_RUNNING = {NodeState.STARTING, NodeState.READY}
+_GONE = {NodeState.LEFT, NodeState.LOST}
 
 
-class Host:
-    "The machine where all meet, as one of those that train."
+class RendezvousServer:
+    "Starts attempts, tracks the state of each machine, and decides on restarts. Its own machine trains, too."
 
     def __init__(
         self,
-        door: Door,
+        registry: NodeRegistry,
         restarts: int = 0,  # when workers die and no machine is lost, begin again so many times in a row
         timeout: float = 600,  # seconds that workers wait for each other
         may_restart: Callable[[], bool] = lambda: True,  # whether workers would go on where they are
     ) -> None:
-        self.door, self.restarts, self.deaths = door, restarts, Deaths()
+        self.registry, self.restarts, self.deaths = registry, restarts, Deaths()
         self.timeout, self.may_restart = timeout, may_restart
-        self.parts: dict[Connection, str] = {}  # of those in this attempt: "", ready, an outcome, left or lost
+        self.states: dict[Connection, NodeState] = {}  # of the clients in this attempt
         self.names: dict[Connection, str] = {}  # likewise
         self.said: dict[str, str] = {}  # the mistakes that ended parts, by machine
         self.is_open, self.is_ready, self.order = threading.Event(), False, ""
         self.paces: dict[str, dict[str, Any]] = {}  # of machines in this attempt, see `pace_here`
-        self.checkpoint = ""  # the newest of guests: workers here may be ended before they notice a death
+        self.checkpoint = ""  # the newest of clients: workers here may be ended before they notice a death
         self.quiet = _QUIET
         self.known = 0.0  # when the last one came who has been considered
         self.failed = 0.0  # when the first part failed; 0: none has
@@ -190,46 +191,52 @@ class Host:
     def begin(self) -> Cluster:  # raises UserError
         "Wait until enough machines are there, and tell each its place."
         self._gather()
-        door = self.door
+        registry = self.registry
         try:
-            members, why = door.choose()
+            members, why = registry.choose()
         except UserError as e:
-            door.close(differs=str(e))
+            registry.close(differs=str(e))
             raise
-        errands = [door.errand, *(door.guests[member] for member in members)]
-        facts = {"names": [one.name for one in errands], "workers": [one.workers for one in errands]}
+        specs = [registry.spec, *(registry.clients[member] for member in members)]
+        facts = {"names": [one.name for one in specs], "workers": [one.workers for one in specs]}
         told = facts | {"job": os.urandom(4).hex(), "port": free_ports(1)[0]}
-        if speed := door.network.slowest(door.numbers(members)):
-            door.say(speed)
-        door.say(f"starting on {listed(facts['names'])}")
-        door.tell_who_waits(members, why)
+        if speed := registry.network.slowest(registry.numbers(members)):
+            registry.say(speed)
+        registry.say(f"starting on {listed(facts['names'])}")
+        registry.tell_who_waits(members, why)
         for node, member in enumerate(members, 1):
             member.send(begin=told | {"node": node})
-        self.parts, self.names = dict.fromkeys(members, ""), dict(zip(members, facts["names"][1:]))
+        self.states, self.names = dict.fromkeys(members, NodeState.STARTING), dict(zip(members, facts["names"][1:]))
         self.said, self.paces = {}, {name: {} for name in facts["names"]}
         self.is_open.clear()
-        self.is_ready, self.order, self.known, self.failed = False, "", door.came, 0.0
-        return place_of(told | {"node": 0}, door.errand, members[0].here if members else "127.0.0.1")
+        self.is_ready, self.order, self.known, self.failed = False, "", registry.came, 0.0
+        return place_of(told | {"node": 0}, registry.spec, members[0].here if members else "127.0.0.1")
 
     def _gather(self) -> None:
         "Wait until enough machines are there, and have tried their connections."
-        door, said = self.door, ""
-        needed = f"{door.least} machines" if door.least == door.most else f"{door.least} to {door.most} machines"
+        registry, said = self.registry, ""
+        needed = (
+            f"{registry.least} machines"
+            if registry.least == registry.most
+            else f"{registry.least} to {registry.most} machines"
+        )
         while True:
-            here = len(door.guests) + 1
-            left = door.came + self.quiet - time.monotonic()
-            if here < door.least:
-                state = f"waiting for {door.least - here} of {needed} at {self._place()}; run the same command there"
-            elif here < door.most and left > 0:
+            here = len(registry.clients) + 1
+            left = registry.came + self.quiet - CLOCK.now()
+            if here < registry.least:
+                state = (
+                    f"waiting for {registry.least - here} of {needed} at {self._place()}; run the same command there"
+                )
+            elif here < registry.most and left > 0:
                 state = f"{here} of {needed} connected; starting in {left:.0f} s"
-            elif not door.network.goes_on(door.numbers(list(door.guests))):
+            elif not registry.network.goes_on(registry.numbers(list(registry.clients))):
                 break
             else:
                 state = ""
             if state.partition(";")[0] != said:
                 said = state.partition(";")[0]
                 if state:
-                    door.say(state)
+                    registry.say(state)
             self._listen(0.5)
         self.quiet = 0.0  # from now on those who are there begin at once
 
@@ -237,67 +244,71 @@ class Host:
         "Where all meet, with the addresses by which others reach this machine."
         known = [address for addresses in interface_addresses().values() for address in addresses]
         far = ", ".join(address for address in known if not address.startswith(("127.", "::1", "fe80:")))
-        return place_name(*self.door.place) + f" ({far})" * bool(far)
+        return place_name(*self.registry.place) + f" ({far})" * bool(far)
 
     def _listen(self, seconds: float) -> None:
         "Take in who comes, who goes, and what they say."
-        door = self.door
-        ready = select.select([door.listener, *door.guests], [], [], seconds)[0]
-        if door.listener in ready:
-            door.admit()
-        for guest in [guest for guest in door.guests if guest in ready]:
-            message: dict[str, Any] = {"part": "lost"}
+        registry = self.registry
+        ready = select.select([registry.listener, *registry.clients], [], [], seconds)[0]
+        if registry.listener in ready:
+            registry.admit()
+        for client in [client for client in registry.clients if client in ready]:
+            message: dict[str, Any] = {"part": NodeState.LOST}
             with suppress(OSError, ValueError):
-                message = guest.receive()
+                message = client.receive()
             if "tried" in message:
                 receiver, found = message["tried"]
-                door.hear_of_trial(guest, receiver, found)
+                registry.hear_of_trial(client, receiver, found)
             if "pace" in message:
-                self.paces[door.guests[guest].name] = message["pace"]
+                self.paces[registry.clients[client].name] = message["pace"]
             if "part" in message:
                 self.checkpoint = max(self.checkpoint, str(message.get("checkpoint", "")))
-                self._note_part(guest, str(message["part"]), str(message.get("said", "")))
-        self._mind_silence()
+                known = message["part"] in list(NodeState)
+                state = NodeState(message["part"]) if known else NodeState.LOST
+                self._set_state(client, state, str(message.get("said", "")))
+        self._check_liveness()
 
-    def _note_part(self, guest: Connection, part: str, said: str = "") -> None:
+    def _set_state(self, client: Connection, state: NodeState, said: str = "") -> None:
         "Note how far a machine is, and tell all if it has gone."
-        name = self.door.guests[guest].name
-        if guest in self.parts:
-            self.parts[guest] = part
+        name = self.registry.clients[client].name
+        if client in self.states:
+            self.states[client] = state
             if said:
                 self.said[name] = said
-        if part in ("left", "lost"):
-            del self.door.guests[guest]
-            guest.close()
-            outlook = self._outlook(part) if guest in self.parts else ""  # else it was only waiting
-            self.door.say(f"{name} {'was lost' if part == 'lost' else 'was stopped'}{outlook}")
+        if state in _GONE:
+            del self.registry.clients[client]
+            client.close()
+            outlook = self._outlook(state) if client in self.states else ""  # else it was only waiting
+            self.registry.say(f"{name} {'was lost' if state is NodeState.LOST else 'was stopped'}{outlook}")
 
-    def _outlook(self, part: str) -> str:
+    def _outlook(self, state: NodeState) -> str:
         "What becomes of a training that a machine has left."
-        door = self.door
-        if part == "left" and door.least == door.most:
+        registry = self.registry
+        if state is NodeState.LEFT and registry.least == registry.most:
             return ", so all machines stop; the same commands resume"
         if self.is_leaving:
-            return f"; {door.errand.name} (the rendezvous server) is stopping, so all machines stop"
+            return f"; {registry.spec.name} (the rendezvous server) is stopping, so all machines stop"
         go_on = "resume" if self.may_restart() else "restart"
-        who, when = ("the others", "without it, until") if len(door.guests) + 1 >= door.least else ("all", "when")
+        who, when = (
+            ("the others", "without it, until") if len(registry.clients) + 1 >= registry.least else ("all", "when")
+        )
         return f"; {who} {go_on} {when} it reconnects or its command is rerun"
 
-    def _mind_silence(self) -> None:
+    def _check_liveness(self) -> None:
         "Wait for machines that do not answer, for as long as that is worth it."
-        door = self.door
-        for guest, errand in list(door.guests.items()):
-            others_go_on = guest not in self.parts or (len(door.guests) >= door.least and self.may_restart())
-            limit, seconds = _AWAY if others_go_on else max(_AWAY, self.timeout), guest.silence()
+        registry = self.registry
+        for client, spec in list(registry.clients.items()):
+            others_go_on = client not in self.states or (len(registry.clients) >= registry.least and self.may_restart())
+            limit, seconds = _AWAY if others_go_on else max(_AWAY, self.timeout), client.silence()
             if seconds > limit:
-                self.silent.discard(guest)
-                self._note_part(guest, "lost")
-            elif seconds > _SILENCE and guest not in self.silent:
-                self.silent.add(guest)
-                door.say(f"{errand.name} has not answered for {seconds:.0f} s; waiting up to {limit:.0f} s")
-            elif seconds < _SILENCE / 2 and guest in self.silent:
-                self.silent.remove(guest)
-                door.say(f"{errand.name} answers again")
+                self.silent.discard(client)
+                self._set_state(client, NodeState.LOST)
+            elif seconds > _SILENCE and client not in self.silent:
+                self.silent.add(client)
+                registry.say(f"{spec.name} has not answered for {seconds:.0f} s; waiting up to {limit:.0f} s")
+            elif seconds < _SILENCE / 2 and client in self.silent:
+                self.silent.remove(client)
+                registry.say(f"{spec.name} answers again")
 
     def tell_ready(self) -> None:
         "This machine is ready to start workers."
@@ -306,49 +317,49 @@ class Host:
     def hear(self, seconds: float) -> str:
         "Listen for a while; what is to become of workers."
         self._listen(seconds)
-        parts = {*self.parts.values()}
-        if self.is_ready and not self.is_open.is_set() and parts <= {"ready"}:
+        states = {*self.states.values()}
+        if self.is_ready and not self.is_open.is_set() and states <= {NodeState.READY}:
             self._tell(go=True)
             self.is_open.set()
-        if parts & {"failed", "retry"}:
-            self.failed = self.failed or time.monotonic()
-        if parts & {"left", "lost"} or (self.failed and time.monotonic() > self.failed + _PATIENCE):
+        if states & {NodeState.FAILED, NodeState.RETRY}:
+            self.failed = self.failed or CLOCK.now()
+        if states & _GONE or (self.failed and CLOCK.now() > self.failed + _PATIENCE):
             self._give_order("end")
-        elif not self.is_warned and self.door.least < self.door.most and not self.may_restart():
+        elif not self.is_warned and self.registry.least < self.registry.most and not self.may_restart():
             self.is_warned = True
-            self.door.say(f"a machine that connects later must wait: {self._loss()}")
-        elif not self.order and self.known < self.door.came < time.monotonic() - _MOMENT:
-            self._take_in_newcomers()
+            self.registry.say(f"a machine that connects later must wait: {self._loss()}")
+        elif not self.order and self.known < self.registry.came < CLOCK.now() - _MOMENT:
+            self._admit_newcomers()
         return self.order
 
     def tell_pace(self, pace: dict[str, Any]) -> str:
         "A line about all machines, for this one and the others."
-        self.paces[self.door.errand.name] = pace
+        self.paces[self.registry.spec.name] = pace
         line = pace_in_words(self.paces)
-        for guest, part in self.parts.items():
-            if part in _RUNS and guest not in self.silent:  # or else much would wait to be sent
-                guest.send(line=line)
+        for client, state in self.states.items():
+            if state in _RUNNING and client not in self.silent:  # or else much would wait to be sent
+                client.send(line=line)
         return line
 
-    def _take_in_newcomers(self) -> None:
+    def _admit_newcomers(self) -> None:
         "Have all save, if a machine that has come can take part."
-        door = self.door
-        if door.network.goes_on(door.numbers(list(door.guests))):
+        registry = self.registry
+        if registry.network.goes_on(registry.numbers(list(registry.clients))):
             return
-        self.known = door.came
+        self.known = registry.came
         with suppress(UserError):  # those who take part still can
-            members, why = door.choose()
-            if len(members) > len(self.parts) and not self.may_restart():
-                members, why = list(self.parts), self._loss()
-            door.tell_who_waits(members, why)
-            if len(members) > len(self.parts):
-                door.say("all workers are asked to save, and then restart together")
+            members, why = registry.choose()
+            if len(members) > len(self.states) and not self.may_restart():
+                members, why = list(self.states), self._loss()
+            registry.tell_who_waits(members, why)
+            if len(members) > len(self.states):
+                registry.say("all workers are asked to save, and then restart together")
                 self._give_order("save")
 
     def _loss(self) -> str:
         "Why workers are not asked to save."
         return (
-            f"{self.door.errand.title} does not handle SIGTERM, by which it is asked to save, and would lose what "
+            f"{self.registry.spec.title} does not handle SIGTERM, by which it is asked to save, and would lose what "
             "it has computed. If it resumes from its own checkpoints, stop it and rerun the commands with --resumes"
         )
 
@@ -360,47 +371,51 @@ class Host:
 
     def _tell(self, **message: Any) -> None:
         "Send something to those whose workers run."
-        for guest, part in self.parts.items():
-            if part in _RUNS:
-                guest.send(**message)
+        for client, state in self.states.items():
+            if state in _RUNNING:
+                client.send(**message)
 
     # when this machine's part has ended
 
     def settle(self, own: Outcome) -> Outcome:
         "Wait for the others to end, and decide what follows."
-        began = time.monotonic()
+        began = CLOCK.now()
         patience = {"finished": float("inf"), "stopped": 60.0}.get(own.how, _PATIENCE)
-        while running := [guest for guest, part in self.parts.items() if part in _RUNS]:
+        while running := [client for client, state in self.states.items() if state in _RUNNING]:
             self._listen(0.5)
-            if {"lost", "left"} & {*self.parts.values()} or time.monotonic() > began + patience:
+            if _GONE & {*self.states.values()} or CLOCK.now() > began + patience:
                 self._give_order("end")
-            if time.monotonic() > began + patience + 60:  # it hangs
-                for guest in running:
-                    self._note_part(guest, "lost")
-        self.said[self.door.errand.name] = mistake_in(own)
+            if CLOCK.now() > began + patience + 60:  # it hangs
+                for client in running:
+                    self._set_state(client, NodeState.LOST)
+        self.said[self.registry.spec.name] = mistake_in(own)
         how, why = self._verdict(own)
         if why or how == "finished":
-            self.door.close(over=why, how=how)
+            self.registry.close(over=why, how=how)
         return conclude(own, how, why)
 
     def _verdict(self, own: Outcome) -> tuple[How, str]:  # as `conclude` takes it
         "The outcome of all machines, and why all is over."
-        ends = [(self.door.errand.name, own.how), *((self.names[guest], part) for guest, part in self.parts.items())]
+        ends = [
+            (self.registry.spec.name, NodeState(own.how)),
+            *((self.names[client], state) for client, state in self.states.items()),
+        ]
         who = {how: [name for name, one in ends if one == how] for _, how in ends}
-        if "finished" in who:
+        if NodeState.FINISHED in who:
             return "finished", _finished_alone(who)
-        if "lost" in who or ("left" in who and self.door.least < self.door.most):
+        if NodeState.LOST in who or (NodeState.LEFT in who and self.registry.least < self.registry.most):
             return "retry", ""
-        if "left" in who:
+        if NodeState.LEFT in who:
             return (
                 "stopped",
-                f"{listed(who['left'])} was stopped by its user, so all machines stopped; the same commands resume",
+                f"{listed(who[NodeState.LEFT])} was stopped by its user, so all machines stopped; "
+                "the same commands resume",
             )
-        if "failed" in who:
-            name = who["failed"][0]
+        if NodeState.FAILED in who:
+            name = who[NodeState.FAILED][0]
             said = self.said.get(name)
             return "failed", f"{name}: {said}" if said else f"{name} failed; see its output"
-        if "retry" not in who:
+        if NodeState.RETRY not in who:
             self.deaths = Deaths()
             return "retry", ""
         count = self.deaths.add(own.error, self.checkpoint)
@@ -409,20 +424,21 @@ class Host:
 
     def leave(self) -> None:
         "Stop, as this machine's user wants; without it there is no training."
-        why = f"{self.door.errand.name} (the rendezvous server) was stopped by its user"
-        self.door.close(over=why, how="stopped", order="end")
+        why = f"{self.registry.spec.name} (the rendezvous server) was stopped by its user"
+        self.registry.close(over=why, how="stopped", order="end")
 
 
 def _finished_alone(
-    who: dict[str, list[str]],  # machines by the way in which their parts ended
+    who: dict[NodeState, list[str]],  # machines by the way in which their parts ended
 ) -> str:  # empty if all have finished
     "What it means that some have finished."
-    others = [name for how, names in who.items() if how != "finished" for name in names]
+    others = [name for how, names in who.items() if how is not NodeState.FINISHED for name in names]
     if not others:
         return ""
-    if "failed" in who or "left" in who:
+    if NodeState.FAILED in who or NodeState.LEFT in who:
         return f"{listed(others)} did not finish; see the output there"
     return (
-        f"{listed(who['finished'])} had finished when {listed(others)} still trained: a machine with fewer images has "
-        "fewer steps, so the others hang. Give all the same images, or stop each after the same number of steps"
+        f"{listed(who[NodeState.FINISHED])} had finished when {listed(others)} still trained: "
+        "a machine with fewer images has fewer steps, so the others hang. "
+        "Give all the same images, or stop each after the same number of steps"
     )

@@ -25,7 +25,7 @@ from loguru import logger
 from ..core import Stopped, UserError, check_folder, write_atomic
 from ..distributed.methods import METHODS, POWERSGD_RANK, find_method, powersgd_bytes, ring_factor
 from ..launcher.agent import environment_with
-from ..launcher.job_spec import Errand, errand_of_script, fewest_and_most
+from ..launcher.job_spec import JobSpec, fewest_and_most, spec_of_script
 from ..launcher.outcome import Interrupted, RunFailed
 from ..launcher.rendezvous import together
 from ..methods import SOONER
@@ -188,24 +188,24 @@ class Comparison:
         return FileGuard(self.out, _say)
 
     @cached_property
-    def _errand(self) -> Errand:
+    def _spec(self) -> JobSpec:
         "Made once: it reads every file among the script's arguments."
         options = {
             "the command": "compare",
             "--for": f"{self.seconds:g}s",
             "--methods": ",".join(self.methods) or "all",
         }
-        return errand_of_script(self.script, self.machines or "1", self.nproc or workers_here(), options)
+        return spec_of_script(self.script, self.machines or "1", self.nproc or workers_here(), options)
 
     def _measure(self, plan: Plan, folder: Path, seconds: float) -> list[dict[str, Any]]:  # notes of all workers
         "Run the script for a while."
         folder.mkdir(parents=True, exist_ok=True)
         (folder / "output.log").write_text("")
         plan = replace(plan, trial=str(folder.absolute()), seconds=seconds)
-        errand = replace(self._errand, alike=self._errand.alike | {"the method": plan.name})
+        spec = replace(self._spec, alike=self._spec.alike | {"the method": plan.name})
         with self._guard.trial(folder) as variables, environment_with(**variables):
-            run = partial(measure_script, self.script, errand.workers, plan)
-            notes = together(run, self.machines, self.meet, lambda: errand)
+            run = partial(measure_script, self.script, spec.workers, plan)
+            notes = together(run, self.machines, self.meet, lambda: spec)
         if not notes or "everyone" not in notes[0]:
             raise UserError("the script wrapped no model in DistributedDataParallel, so there is nothing to compare.")
         if notes[0]["own"] and plan.name != "gossip":
@@ -251,7 +251,7 @@ class Comparison:
     @property
     def _command(self) -> list[Any]:
         "What earlier trials must have in common with these."
-        return [self._errand.words, self._errand.workers, self._errand.machines, self.seconds]
+        return [self._spec.words, self._spec.workers, self._spec.machines, self.seconds]
 
     def _save(self, probe: Probe, trials: list[Trial]) -> None:
         saved = {"command": self._command, "trials": [asdict(trial) for trial in trials]}

@@ -17,8 +17,7 @@ from scipy.optimize import isotonic_regression
 from tabulate import tabulate
 
 from ..core import replacing
-from ..distributed.methods import METHODS
-from ..methods import LOOKS, SOONER, is_worth_own_models
+from ..methods import METHODS, SOONER, is_worth_own_models
 
 # %% ../../nbs/scripts/verdict.ipynb #219eb5dd
 _NEAR = 0.02  # of the way from the first loss to the lowest
@@ -215,7 +214,7 @@ def draw_trials(
     figure = Figure(figsize=(10, 4), layout="constrained")
     by_time, by_step = figure.subplots(1, 2, sharey=True)
     for trial in trials:
-        colour = LOOKS["allreduce" if trial.method == "ddp" else trial.method].colours[0]
+        colour = METHODS[trial.method].colours[0]
         look = {"color": colour, "linewidth": 2.5 if trial is best else 1.2}
         style = "-" if trial.has_one_model else "--"
         by_time.plot(trial.times, trial.curve, style, label=trial.label, **look)
