@@ -73,6 +73,6 @@ class Private(unittest.TestCase):
             "import rscd_nb.jobs.launch; rscd_nb.jobs.launch._worker()",
             'import_module("rscd_nb.jobs.launch")._worker()',
         ):
-            self.assertEqual(list(borrowed(line, "rscd_nb.scripts.run")), ["rscd_nb.jobs.launch._worker"], line)
-        for line in ("import os; os._exit(0)", "from torch import _C", 'import_module("rscd_nb.scripts.run")._start'):
-            self.assertEqual(list(borrowed(line, "rscd_nb.scripts.run")), [], line)
+            self.assertEqual(list(borrowed(line, "rscd_nb.jobs.sweep")), ["rscd_nb.jobs.launch._worker"], line)
+        for line in ("import os; os._exit(0)", "from torch import _C", 'import_module("rscd_nb.jobs.sweep")._start'):
+            self.assertEqual(list(borrowed(line, "rscd_nb.jobs.sweep")), [], line)
