@@ -13,6 +13,8 @@ from torch import Tensor
 
 from ..algorithms.strategy import Parallel
 from ..config import Config
+from .agreement import StopRequest as StopRequest
+from .agreement import Trouble as Trouble
 from .checks import Plan as Plan
 from .checks import check_batch as check_batch
 from .checks import check_shapes as check_shapes
