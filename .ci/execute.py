@@ -16,7 +16,7 @@ WIDGET = "application/vnd.jupyter.widget-view+json"
 CHAPTERS = (  # committed with their outputs, which .ci/outputs.py writes
     "nbs/data/pipeline.ipynb",
     "nbs/models/resnet50.ipynb",
-    "nbs/distributed/data_parallel.ipynb",
+    "nbs/distributed/engine.ipynb",
     "nbs/training/train.ipynb",
     "nbs/experiments/train.ipynb",
 )

@@ -7,7 +7,7 @@ website:
         contents:
           - data/pipeline.ipynb
           - models/resnet50.ipynb
-          - distributed/data_parallel.ipynb
+          - distributed/engine.ipynb
           - training/train.ipynb
           - experiments/train.ipynb
           - analysis/method.ipynb
@@ -69,17 +69,19 @@ website:
         contents:
           - models/20_model.ipynb
           - models/20_gpt.ipynb
-          - models/21_noise.ipynb
           - models/21_optim.ipynb
           - models/22_loss.ipynb
           - models/23_weights.ipynb
       - section: Distributed engine
         contents:
+          - distributed/data_parallel.ipynb
+          - distributed/local_replica.ipynb
           - distributed/bucket.ipynb
           - distributed/compression.ipynb
           - distributed/kernels.ipynb
           - distributed/transport.ipynb
           - distributed/topology.ipynb
+          - distributed/noise.ipynb
           - distributed/options.ipynb
           - distributed/workers.ipynb
           - distributed/replicas.ipynb

@@ -93,6 +93,7 @@ _MOVED = {  # released modules, and their present places
     "jobs.trial_recorder": "scripts.recorder",
     "jobs.trials": "scripts.compare",
     "jobs.verdict": "scripts.verdict",
+    "models.noise": "distributed.noise",
     "training.classifier": "inference.classifier",
     "training.export": "inference.export",
     "training.mistakes": "inference.mistakes",

@@ -24,6 +24,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError, ValidationIn
 
 from .core import UserError, expand, is_own, nearest, write_atomic
 from .files import locate, project_folder
+from .methods import OTHER_NAMES
 
 # %% ../nbs/01_config.ipynb #d44c9758
 NONE = ("", "none", "null")  # words, in any case, that switch off a field which may be left out
@@ -95,9 +96,6 @@ class DataConfig(_Frozen):
         if self.partition == "dirichlet" and self.alpha == float("inf"):
             return "IID"
         return {"iid": "IID", "dirichlet": f"Dirichlet({self.alpha:g})", "classes": f"{self.classes_per_worker} class{'es' * (self.classes_per_worker > 1)} per worker"}[self.partition]
-
-# %% ../nbs/01_config.ipynb #5c84b67b
-OTHER_NAMES = {"compression": "wire", "compression_rank": "wire_rank", "bucket_cap_mb": "bucket_mb"}  # GossipDataParallel's -> a configuration's
 
 # %% ../nbs/01_config.ipynb #1c3f8953
 OWN = ("model", "strategy", "topology", "wire")  # fields of TrainConfig that may name FILE.py:NAME

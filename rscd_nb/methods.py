@@ -358,3 +358,6 @@ def label_ends(
     for (_, _, name, colour), (fx, fy), place in zip(ends, at, spread_out([fy for _, fy in at], 1.25 * fontsize / height)):
         ax.annotate(name, (fx, fy), (1.03, place), xycoords="axes fraction", textcoords="axes fraction", color=colour, fontsize=fontsize, va="center", annotation_clip=False,
                     arrowprops={"arrowstyle": "-", "relpos": (0, 0.5), "color": colour, "lw": 0.6, "alpha": 0.6, "shrinkA": 0, "shrinkB": 2})  # fmt: skip
+
+# %% ../nbs/02_methods.ipynb #2a54771d
+OTHER_NAMES = {"compression": "wire", "compression_rank": "wire_rank", "bucket_cap_mb": "bucket_mb"}

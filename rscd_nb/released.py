@@ -45,3 +45,10 @@ class Renamed:
         super().__setattr__(name, value)
         if name in self._other_name:
             super().__setattr__(self._other_name[name], value)
+
+# %% ../nbs/06_released.ipynb #1ba7ac19
+def default_config(**keys: Any) -> Any:
+    "A `TrainConfig` with these keys, and the defaults of all others."
+    from rscd_nb.config import TrainConfig
+
+    return TrainConfig(**keys)

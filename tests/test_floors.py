@@ -12,7 +12,7 @@ LIBRARY = ("distributed", "launcher", "scripts")
 STUDY = ("data", "models", "algorithms", "training", "inference", "jobs", "benchmarks", "analysis")
 FLOORS = ("", *LIBRARY, *STUDY)
 BASE = ("core", "signals", "torch_patches", "methods", "released")  # what the library may import of rscd_nb itself
-KNOWN = {"distributed": ("config.", "models.noise.")}  # imports of the study that remain
+KNOWN = {"released": ("config.TrainConfig",)}  # only when a script's own compression reads a key of the configuration
 TOP = {
     "__init__",
     "_modidx",

@@ -21,7 +21,7 @@ class Outputs(unittest.TestCase):
     """`python .ci/outputs.py` writes what these tests ask for."""
 
     def test_chapters_have_a_figure(self):
-        for name in set(CHAPTERS) - {"nbs/distributed/data_parallel.ipynb"}:
+        for name in CHAPTERS:
             kinds = {kind for output in outputs_of(name) for kind in output.get("data", {})}
             self.assertIn("image/png", kinds, name)
 

@@ -1,6 +1,7 @@
 """A name that begins with an underscore is used in its own module alone."""
 
 import ast
+import re
 import unittest
 from collections.abc import Iterator
 from importlib.util import resolve_name
@@ -54,6 +55,57 @@ def borrowed(source: str, name: str) -> Iterator[str]:
             module = modules.get(owner) or owner.removeprefix("import_module('").removesuffix("')")
             if module in MODULES and module != name:
                 yield f"{module}.{node.attr}"
+
+
+ENGINE = [f"rscd_nb.distributed.{name}" for name in ("local_replica", "engine", "data_parallel")]
+
+
+def private_members(source: str) -> set[str]:
+    """What the classes of a module define or set on `self`, of private names."""
+    names = set()
+    for kind in (node for node in ast.parse(source).body if isinstance(node, ast.ClassDef)):
+        names |= {node.name for node in kind.body if isinstance(node, ast.FunctionDef)}
+        stored = [node for node in ast.walk(kind) if isinstance(getattr(node, "ctx", None), ast.Store)]
+        names |= {node.id if isinstance(node, ast.Name) else getattr(node, "attr", "") for node in stored}
+    return set(filter(is_private, names)) - {"_"}
+
+
+def intrusions(source: str, members: set[str]) -> Iterator[str]:
+    """Uses of these members, of any private member of an engine, and of an engine's `vars`."""
+    tree = ast.parse(source)
+    heirs = [node for node in ast.walk(tree) if isinstance(node, ast.ClassDef)]
+    heirs = [kind for kind in heirs if any(re.search("Engine|GossipDataParallel", ast.unparse(b)) for b in kind.bases)]
+    inherited = {id(node) for kind in heirs for node in ast.walk(kind)}
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Attribute) and is_private(node.attr):
+            owner = ast.unparse(node.value)
+            is_own = owner == "self" and id(node) not in inherited
+            if owner.endswith("engine") or (node.attr in members and not is_own):
+                yield ast.unparse(node)
+        elif isinstance(node, ast.Call) and re.fullmatch(r"vars\([\w.]*engine\)", ast.unparse(node)):
+            yield ast.unparse(node)
+
+
+class Engine(unittest.TestCase):
+    """The engine and the wrapper are used through their public members."""
+
+    def test_callers(self):
+        members = {owner: private_members(MODULES[owner].read_text()) for owner in ENGINE}
+        self.assertIn("_new_wire", members[ENGINE[0]])
+        for name, path in MODULES.items():
+            foreign = {member for owner in ENGINE if owner != name for member in members[owner]}
+            with self.subTest(name):
+                self.assertEqual(list(intrusions(path.read_text(), foreign)), [])
+
+    def test_finds_them(self):
+        for source, found in (
+            ("self.model._wrap(module)", ["self.model._wrap"]),
+            ("self._engine._anything", ["self._engine._anything"]),
+            ("vars(self.engine).update(mix=self.mix)", ["vars(self.engine)"]),
+            ("class Mine(GossipEngine):\n    def mix(self): self._wrap()", ["self._wrap"]),
+            ("class Other:\n    def mix(self): self._wrap(); self._engine.mix()", []),
+        ):
+            self.assertEqual(list(intrusions(source, {"_wrap"})), found, source)
 
 
 class Private(unittest.TestCase):

@@ -22,8 +22,8 @@ from .strategy import Parallel, average_
 from ..config import SHARED, TrainConfig
 from ..core import UserError
 from ..distributed.compression import BLOCK, WIRES, Quantized, Wire, in_memory_order, lay_out
-from ..distributed.methods import PowerSGD, powersgd_hook
 from ..distributed.methods import powersgd_bytes as powersgd_bytes
+from ..distributed.methods import register_powersgd
 from ..distributed.methods import ring_factor as ring_factor
 from ..distributed.process_group import World, keep_group
 from ..models.model import empty_batch
@@ -142,15 +142,7 @@ def _compress(
         ddp.register_comm_hook(None, _bf16_hook)
     if cfg.wire != "lowrank":
         return None
-    state = PowerSGD(
-        None,
-        matrix_approximation_rank=cfg.wire_rank,
-        start_powerSGD_iter=2 + sync_steps,  # the passes of `_settle_buckets` count
-        random_seed=cfg.seed,
-        orthogonalization_epsilon=1e-8,
-    )
-    ddp.register_comm_hook(state, powersgd_hook)
-    return state
+    return register_powersgd(ddp, cfg.wire_rank, sync_steps, cfg.seed)  # the passes of `_settle_buckets` count
 
 # %% ../../nbs/algorithms/allreduce.ipynb #23d23bc6
 def _memories(state: PowerSGDState) -> dict[str, dict[int, torch.Tensor]]:

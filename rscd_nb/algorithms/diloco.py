@@ -10,7 +10,7 @@ from .allreduce import ROUNDED
 from .gossip import Gossip
 from ..config import TrainConfig
 from ..core import UserError
-from ..distributed.methods import DiLoCoDataParallel
+from ..distributed.methods import DiLoCoEngine
 from ..distributed.options import GossipOptions
 from ..distributed.topology import Topology, make_topology
 
@@ -27,7 +27,7 @@ class DiLoCo(Gossip):
         "rounds_per_step": (1,),
     }
     may_change = False
-    _wrapper = DiLoCoDataParallel
+    engine_class = DiLoCoEngine
     num_state_copies = 3  # the shared model, its momentum, what rounding left out
 
     @classmethod

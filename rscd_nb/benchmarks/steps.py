@@ -101,7 +101,7 @@ class InScript(Alone):
         return self._wrapped.bytes_sent
 
     def close(self) -> None:
-        for bucket in self._wrapped._buckets:
+        for bucket in self._wrapped.engine.buckets:
             bucket.wait()
             bucket.exchange.close()
 

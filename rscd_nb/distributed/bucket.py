@@ -18,9 +18,8 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_leaves
 
-from ..config import TrainConfig
 from ..core import UserError
-from .compression import Bf16, Piece, Wire, group_seed, lay_out
+from .compression import Bf16, Piece, Wire, WireSettings, group_seed, lay_out
 from .topology import Topology
 from .transport import Exchange, MemoryExchange, Pending
 from ..released import Renamed
@@ -120,7 +119,7 @@ class SharedMoment:
         channel: int,  # of the transport
     ) -> None:
         self._optimizer, self._params, self.channel = optimizer, params, channel
-        self._wire = Bf16([], TrainConfig())
+        self._wire = Bf16([], WireSettings())
         self.pending: Pending | None = None
 
     @property

@@ -11,15 +11,15 @@ import math
 import zlib
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple
+from functools import cached_property
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 
-from ..config import TrainConfig
 from ..core import UserError, find
-from ..released import Renamed
+from ..released import Renamed, default_config
 
 # %% ../../nbs/distributed/compression.ipynb #3ac9fe8c
 BLOCK = 128  # weights that share a scale
@@ -78,6 +78,23 @@ def _chunks(x: Tensor) -> list[slice]:
     size = CHUNK if x.device.type == "cpu" else max(len(x), 1)
     return [slice(a, a + size) for a in range(0, len(x), size)]
 
+# %% ../../nbs/distributed/compression.ipynb #7f265844
+@dataclass(frozen=True)
+class WireSettings:
+    "What a compression gets in a script, in place of a configuration."
+
+    wire: str = "int2"  # the option `compression`
+    wire_rank: int = 2  # the option `compression_rank`
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        return getattr(self._config, name)
+
+    @cached_property
+    def _config(self) -> Any:
+        return default_config(wire=self.wire, wire_rank=self.wire_rank)
+
 # %% ../../nbs/distributed/compression.ipynb #e1ab7bf9
 class Wire(Renamed):
     "fp32: the weights themselves."
@@ -92,7 +109,7 @@ class Wire(Renamed):
     def __init__(
         self,
         pieces: list[Piece],  # where parameters lie in the flat tensor
-        cfg: TrainConfig,  # names the wire
+        cfg: Any,  # a run's `TrainConfig`, or a script's `WireSettings`
     ):
         self.pieces, self.cfg = pieces, cfg
 
@@ -337,7 +354,7 @@ class LowRank(Wire):
     sums = False
     pairs_only = True
 
-    def __init__(self, pieces: list[Piece], cfg: TrainConfig):
+    def __init__(self, pieces: list[Piece], cfg: Any):
         super().__init__(pieces, cfg)
         r = cfg.wire_rank
         self.matrices = [p for p in pieces if r * (p.rows + p.columns) < p.numel]
@@ -406,7 +423,7 @@ class TopK(Wire):
     chunk = 4096  # weights among which the largest are found; a position has 12 bits
     share = 2  # weights sent of each block of BLOCK
 
-    def __init__(self, pieces: list[Piece], cfg: TrainConfig):
+    def __init__(self, pieces: list[Piece], cfg: Any):
         super().__init__(pieces, cfg)
         spans = [(p.start, math.ceil((p.start + p.numel) / BLOCK) * BLOCK) for p in pieces]
         self.sizes = [min(self.chunk, end - at) for start, end in spans for at in range(start, end, self.chunk)]

@@ -7,56 +7,48 @@ __all__ = ['GossipDataParallel']
 
 # %% ../../nbs/distributed/data_parallel.ipynb #ce3a484f
 import os
-import platform
 import sys
-from collections.abc import Generator, Iterable, Sequence
+from collections.abc import Generator, Iterable
 from contextlib import contextmanager, suppress
 from copy import deepcopy
 from dataclasses import replace
 from multiprocessing.util import Finalize
 from numbers import Real
-from typing import Any, Literal, Self
+from typing import Any, Literal
 
 import torch
 import torch.distributed as dist
-from loguru import logger
 from torch import Tensor, nn
 from torch.distributed.algorithms.join import Join, JoinHook
-from torch.optim import Optimizer
 from torch.utils._pytree import tree_map
 
-from ..config import TrainConfig
 from ..core import UserError
-from .bucket import GossipBucket, LayerBuckets, check_compression, plan_buckets
+from .bucket import GossipBucket
 from .collectives import consensus_distance
-from .compression import Piece, Wire, find_wire
 from .ddp_interface import DDPInterface, take_attributes, torchs_own
+from .engine import GossipEngine
 from .loop_monitor import LoopMonitor, WithoutBatches
 from .options import GossipOptions, check_ddp_arguments, check_module
 from .options import default_topology as default_topology
-from .process_group import World, gather, keep_freed_memory
+from .process_group import keep_freed_memory
 from .replicas import shared_buffers, shared_parameters
 from .topology import Topology
-from .transport import Exchange, MemoryExchange, Pending, count_workers, equal_machines, whereabouts
+from .transport import Pending, whereabouts
 from .workers import Workers
-from ..models.noise import GradientNoise, remove_noise
 
 # Exchanges have a communicator of their own beside the script's: NCCL may lock up, unless it starts their kernels in
 # the program's order.
 os.environ.setdefault("NCCL_LAUNCH_ORDER_IMPLICIT", "1")
 
 # %% ../../nbs/distributed/data_parallel.ipynb #d4a7547c
-_RENEWAL = 100  # exchanges of a bucket until the first worker of a machine gives the others its weights
-
-
 def _option(name: str) -> Any:
     "An attribute of the model that is one of its options."
 
     def get(self: Any) -> Any:
         "As the argument of this name."
-        return getattr(self._options, name)
+        return getattr(self.engine.options, name)
 
-    return property(get, lambda self, value: setattr(self._options, name, value))
+    return property(get, lambda self, value: setattr(self.engine.options, name, value))
 
 
 def _finish_exchanges(buckets: list[GossipBucket]) -> None:
@@ -76,10 +68,8 @@ class GossipDataParallel(DDPInterface):
 
     bucket_cap_mb, sync_every, order = _option("bucket_cap_mb"), _option("sync_every"), _option("order")
     rounds_per_step, between, correct_noise = _option("rounds_per_step"), _option("between"), _option("correct_noise")
-    _outer_options: dict[str, Any] = {}  # of DiLoCo
-    _is_monitored = False  # True in a script; a run of the study tells of its updates itself
-    _mixing_keeps_mean = True  # of all workers' weights
-    _sync_steps = 0  # at the beginning, in which all is sent, whatever `sync_every` says
+    engine_class = GossipEngine
+    outer_options: dict[str, Any] = {}  # of DiLoCo
 
     def __init__(
         self,
@@ -115,7 +105,7 @@ class GossipDataParallel(DDPInterface):
             rounds_per_step=rounds_per_step,
             between=between,
             correct_noise=correct_noise,
-            **self._outer_options,
+            **self.outer_options,
         )
         forward_sync_buffers = ddp_arguments.pop("forward_sync_buffers", None)  # torch's newer name
         check_ddp_arguments(ddp_arguments)
@@ -137,85 +127,51 @@ class GossipDataParallel(DDPInterface):
         take_attributes(self, torchs_own(module, self.process_group, **of_ddp))
         self._monitor_loop()
         if init_sync:
-            self._monitor.note_start()
+            self.monitor.note_start()
 
-    # A step: mix, update, send. An algorithm of one's own overrides these.
-    #
-    # `optimizer.step()` puts the gradient into this worker's weights, and torch's hook has `LoopMonitor.end_step` call
-    # `send`. `GossipBucket.send` rounds the change of the weights (`Quantized.encode` in compression) and starts the
-    # message (`Exchange.start` in transport). The peer calls `mix`: before its next forward pass with order atc (adapt,
-    # then combine), before its next update with awc (adapt while communicating).
-    #
-    # Gradients travel in two cases only: inside a machine, with between="machines", and in a loop that would learn
-    # otherwise than with DDP (loop_check).
+    # The engine calls these four for each step. An algorithm of one's own overrides them.
 
     def mix(
         self,
         bucket: GossipBucket,  # whose exchange may be pending
     ) -> None:
         "Take in the messages. Of a pair, `bucket.flat += (theirs - mine) / 2`, with both weights as they were sent."
-        bucket.mix(self._workers.model_rank)
+        self.engine.mix(bucket)
 
     def update(
         self,
         bucket: GossipBucket,  # whose gradients are ready
     ) -> None:
         "A hook before the optimizer's step, empty here: the place to change gradients."
+        self.engine.update(bucket)
 
     def send(
         self,
         bucket: GossipBucket,  # with new weights
     ) -> None:
         "Start an exchange with the peers of the bucket's next round, if its phase has come."
-        if self.is_due(bucket):
-            bucket.sent_in = bucket.steps
-            self._renew_machine(bucket)
-            self._bytes_sent += bucket.send(bucket.exchange, self.topology, self._workers.model_rank)
+        self.engine.send(bucket)
 
     def is_due(
         self,
         bucket: GossipBucket,  # any
     ) -> bool:
         "Tell whether a bucket is sent in this step."
-        return bucket.steps <= self._sync_steps or bucket.steps % self.sync_every == bucket.phase
+        return self.engine.is_due(bucket)
 
-    def _begin_update(
-        self, buckets: Sequence[GossipBucket], is_counted: bool = True, has_gradients: bool = True
-    ) -> None:
-        "The part of a step before the optimizer's."
-        for bucket in buckets:
-            bucket.steps += is_counted
-            self.mix(bucket)  # with order atc nothing is pending any more
-            if has_gradients:
-                self.update(bucket)
+    @property
+    def topology(self) -> Topology:
+        "The peers of each round."
+        return self.engine.topology
 
-    def _exchange(self, buckets: Sequence[GossipBucket]) -> None:
-        "The part of a step after the optimizer's."
-        for bucket in buckets:
-            self.send(bucket)
-        for _ in range(self.rounds_per_step - 1):
-            self._another_round(buckets)
-
-    def _another_round(self, buckets: Sequence[GossipBucket]) -> None:
-        "Take in this step's messages, and send once more."
-        for bucket in buckets:
-            if bucket.sent_in == bucket.steps:
-                self.mix(bucket)
-                self.send(bucket)
-
-    def _renew_machine(self, bucket: GossipBucket) -> None:
-        "Now and then give all workers of a machine the weights of the first, and what it remembers of peers."
-        machine = self._workers.machine
-        if machine and machine.group and bucket.rounds % _RENEWAL == _RENEWAL - 1:
-            bucket.read_weights()
-            for tensor in (bucket.flat, *(t for state in bucket.wire_state.values() for t in state if t.ndim)):
-                machine.pass_on(tensor)
-            bucket.write_weights()
+    @topology.setter
+    def topology(self, topology: Topology) -> None:
+        self.engine.topology = topology
 
     @property
     def bytes_sent(self) -> int:
         "Size of this worker's messages so far; between machines, of its machine's."
-        return self._bytes_sent + (round(self._monitor.gradients.bytes_sent) if self._is_monitored else 0)
+        return self.engine.bytes_sent + round(self.monitor.gradients.bytes_sent)
 
     # the forward pass
 
@@ -225,45 +181,24 @@ class GossipDataParallel(DDPInterface):
         if self.device_ids and self.device.type == "cuda":
             args, kwargs = tree_map(lambda x: x.to(self.device) if isinstance(x, Tensor) else x, (args, kwargs))
         if is_layerwise:
-            with self._layers.just_in_time(self._arriving(), self._mix_all):
+            with self.engine.layer_by_layer():
                 output = self.module(*args, **kwargs)
         else:
             output = self.module(*args, **kwargs)
-        if self._is_monitored and (self._monitor.buffers.are_watched or self._monitor.latest_inputs.has_norms):
-            self._eager_after_forward(self._monitor, args, kwargs)
+        if self.monitor.buffers.are_watched or self.monitor.latest_inputs.has_norms:
+            self._eager_after_forward(self.monitor, args, kwargs)
         return output
 
     def _before_forward(self, is_compiled: bool) -> bool:  # whether messages are left to the layers
         "Take in what the forward pass needs."
-        if self._is_monitored:
-            self._monitor.before_forward()
-        if self._workers.machine:  # whose workers wait together, while one may evaluate alone
-            if self.training and torch.is_grad_enabled():
-                self.finish_pending()
-            return False
-        arriving = self._arriving()
-        is_layerwise = bool(arriving) and len(self._buckets) > 1 and not is_compiled
-        if not is_layerwise:
-            self._mix_all(arriving)
-        return is_layerwise
+        self.monitor.before_forward()
+        may_mix = self.engine.may_wait(self.training) and self.monitor.allows_mixing()
+        return may_mix and self.engine.before_forward(is_compiled)
 
     def finish_pending(self) -> None:
         "Take in the messages that the next forward pass would."
-        self._mix_all(self._arriving())
-
-    def _arriving(self) -> list[GossipBucket]:
-        "Buckets to be mixed before they are used. With awc, or where the loop changes weights, the update mixes."
-        if self._is_monitored:
-            if self._monitor.was_replaced or self._is_averaged:
-                return []
-            self._monitor.note_changes(torch.is_grad_enabled())
-        return [b for b in self._buckets if b.pending and not b.is_sent_late] if self.order == "atc" else []
-
-    def _mix_all(self, buckets: Iterable[GossipBucket]) -> None:
-        for bucket in buckets:
-            if bucket.pending:
-                with self._workers.communication():
-                    self.mix(bucket)
+        if self.monitor.allows_mixing():
+            self.engine.mix_all(self.engine.arriving())
 
     zero_grad = nn.Module.zero_grad  # as of any module
 
@@ -276,22 +211,6 @@ class GossipDataParallel(DDPInterface):
         finally:
             self.require_backward_grad_sync = before
 
-    # noise
-
-    @property
-    def _corrects_noise(self) -> bool:
-        return self.correct_noise and self._workers.models > 1
-
-    def _observe_noise(self, loss_scale: Tensor | None = None) -> Tensor:  # the share of their length that a mean keeps
-        "Look at the gradients of a step."
-        self._noise.observe([p for p in self._weights if p.is_floating_point()], loss_scale)
-        return self._noise.kept.sqrt()
-
-    def _remove_noise(self, optimizer: Optimizer, after_step: bool = False) -> bool:  # whether there was any
-        "Have an optimizer remember squared gradients as short as those of the workers' mean."
-        ids = {id(p) for bucket in self._buckets for p in bucket.params}
-        return remove_noise(optimizer, ids, self._noise.kept, after_step)
-
     # the workers' mean
 
     @contextmanager
@@ -302,81 +221,59 @@ class GossipDataParallel(DDPInterface):
         """Have the mean of all workers' weights and buffers, to evaluate or to save. All workers enter together.
 
         The mean gets statistics of BatchNorm of its own, from `batches` or the latest examples of the training."""
-        self._monitor.meet("averaged()")
+        self.monitor.meet("averaged()")
         self.finish_pending()
-        stepped = {id(p) for bucket in self._buckets for p in bucket.params}
+        stepped = {id(p) for bucket in self.engine.buckets for p in bucket.params}
         weights = [p for p in shared_parameters(self.module).values() if p.requires_grad or id(p) in stepped]
-        with self._monitor.unwatched():
-            tensors = [*weights, *self._monitor.buffers.to_average]  # other weights are alike
-            with self._workers.communication():
-                for bucket in self._buckets:
+        with self.monitor.unwatched():
+            tensors = [*weights, *self.monitor.buffers.to_average]  # other weights are alike
+            with self.engine.workers.communication():
+                for bucket in self.engine.buckets:
                     bucket.wait()  # the weights themselves may be on their way
                 own = [t.clone() for t in tensors]
-            was_averaged, self._is_averaged = self._is_averaged, True
+            was_averaged, self.monitor.is_averaged = self.monitor.is_averaged, True
             try:
-                with self._workers.communication():
-                    self._workers.average(tensors)
-                    self._monitor.latest_inputs.measure(self._workers.average, batches)
+                with self.engine.workers.communication():
+                    self.engine.workers.average(tensors)
+                    self.monitor.latest_inputs.measure(self.engine.workers.average, batches)
                 yield self
             finally:
-                self._is_averaged = was_averaged
+                self.monitor.is_averaged = was_averaged
                 with torch.no_grad():
                     for t, mine in zip(tensors, own):
                         t.copy_(mine)
-                    for bucket in self._buckets:
+                    for bucket in self.engine.buckets:
                         if not bucket.is_sent_late:
                             bucket.note_weights()
 
     def consensus_distance(self) -> float:
         "Distance of the workers to their mean, relative to its norm. All workers ask together."
-        self._monitor.meet("consensus_distance()")
+        self.monitor.meet("consensus_distance()")
         self.finish_pending()
-        with self._workers.communication():
+        with self.engine.workers.communication():
             return consensus_distance([self.module], self.process_group)
 
     # set-up
 
-    @classmethod
-    def _for_run(
-        cls,
-        module: nn.Module,  # the same on all workers
-        world: World,  # this worker, which may be a simulated one
-        cfg: TrainConfig,  # checked already
-        options: GossipOptions,
-    ) -> Self:  # raises UserError on all workers
-        "The wrapper in a run of the study, whose loop needs no monitor."
-        self = cls.__new__(cls)
-        self._wrap(module, Workers.of(world, cfg.timeout), options)
-        self._cfg = cfg
-        places = gather((platform.node(), world.local_rank)) if options.between == "machines" else []
-        self._join_machine(self._arrange(places))
-        return self
-
     def _wrap(self, module: nn.Module, workers: Workers, options: GossipOptions) -> None:
         "Have a module, and no buckets yet."
         DDPInterface.__init__(self)
-        self.module, self._workers, self._options = module, workers, options
+        self.module, self.engine = module, self.engine_class(module, workers, options, algorithm=self)
         self.device, self.device_ids = workers.device, None
         self.process_group: Any = workers.process_group
         self.require_backward_grad_sync = True  # a step taken while it is False exchanges nothing
-        self._weights = list(shared_parameters(module).values())  # at the latest forward pass
-        self._buckets: list[GossipBucket] = []
-        self._layers = LayerBuckets(module)
-        self._noise = GradientNoise(workers.models)
-        self._bytes_sent, self._is_averaged = 0, False
         self._eager_before_forward = torch.compiler.disable(type(self)._before_forward)
         self._eager_after_forward = torch.compiler.disable(LoopMonitor.after_forward)
 
     def _meet_workers(self, init_sync: bool, with_buffers: bool) -> None:  # raises UserError on all workers
         "Compare the workers of a script, and begin with the same weights."
-        module, workers, options = self.module, self._workers, self._options
+        module, workers, options = self.module, self.engine.workers, self.engine.options
         places, machines = workers.meet("GossipDataParallel(...)", whereabouts()), None
         weights, buffers = shared_parameters(module), shared_buffers(module) if init_sync and with_buffers else {}
         try:
             check_module(module, self.device, self.process_group, self.device_ids)
             options.check()
-            machines = self._arrange(places)
-            self._cfg = TrainConfig(wire=options.compression, wire_rank=options.compression_rank)
+            machines = self.engine.arrange(places)
             alike = {"between": options.between} | vars(options)  # causes before what follows from them
             alike |= {"topology": self.topology.rounds, "workers_per_node": None}
             for name, p in weights.items():
@@ -388,135 +285,52 @@ class GossipDataParallel(DDPInterface):
             workers.check_alike("GossipDataParallel(...)", alike)
             if init_sync:
                 workers.synchronize([*weights.values(), *buffers.values()])
-            self._join_machine(machines, are_equal=init_sync)
-
-    def _arrange(self, places: list[Any]) -> tuple[int, ...] | None:  # workers of each machine, if machines gossip
-        "Find the topology, from each worker's machine and local rank; raises UserError."
-        size, each, machines = self._workers.size, self._options.workers_per_node, None
-        if self.between == "machines":
-            if size < dist.get_world_size():
-                raise UserError("between='machines' requires all processes; omit process_group.")
-            machines = equal_machines(size, each) if each else count_workers(places)
-        self.topology = self._options.find_topology(size, machines)
-        self._check_compression(self._options.compression)
-        return machines
-
-    def _check_compression(self, name: str) -> None:  # raises UserError
-        check_compression(name, find_wire(name, "compression"), self.topology, "compression")
-
-    def _join_machine(self, machines: tuple[int, ...] | None, are_equal: bool = False) -> None:
-        if machines:
-            machine = self._workers.join_machine(machines)
-            self._noise = GradientNoise(len(machines))
-            for p in () if are_equal else shared_parameters(self.module).values():
-                machine.pass_on(p.detach())
+            self.engine.join_machine(machines, are_equal=init_sync)
 
     def _monitor_loop(self) -> None:
-        self._monitor, self._is_monitored = LoopMonitor(self), True
-        Finalize(self, _finish_exchanges, (self._buckets,), exitpriority=0)  # when nobody uses it, or the process ends
-
-    def _plan_buckets(self, named: Sequence[tuple[str, Tensor]]) -> list[tuple[list[tuple[str, Tensor]], int]]:
-        "The parameters of each bucket, and its phase."
-        return plan_buckets(named, self.bucket_cap_mb, self.sync_every)
-
-    def _new_wire(self, pieces: list[Piece]) -> Wire:
-        return find_wire(self._cfg.wire)(pieces, self._cfg)
-
-    def _connect(self, buckets: Sequence[GossipBucket]) -> None:
-        "Open the transport of new buckets. All workers call it together."
-        channels = sum(2 if bucket.moment else 1 for bucket in buckets)
-        exchange = self._workers.open_exchange(self.topology, channels)
-        for bucket in buckets:
-            bucket.exchange = exchange
-            if self._workers.machine:
-                bucket.mixing_weight = self._workers.machine.mixing_weight
-            self._buckets.append(bucket)
-
-    def _begin_exchanges(self, bucket: GossipBucket, reference: Tensor | None = None) -> None:
-        "Begin to remember what peers have: weights that all share, by default the bucket's."
-        bucket.restart_wire(self._groups_of(self.topology, self._workers.model_rank), reference)
-
-    _groups_of = staticmethod(Topology.groups_of)  # for which a compression keeps a state
+        self.monitor = LoopMonitor(self)
+        Finalize(self, _finish_exchanges, (self.engine.buckets,), exitpriority=0)  # when unused, or the process ends
 
     # state
 
-    @property
-    def _exchanges(self) -> list[Exchange | MemoryExchange]:
-        "The transport of each optimizer's buckets."
-        return list(dict.fromkeys(bucket.exchange for bucket in self._buckets))
-
     def gossip_state_dict(self) -> dict[str, Any]:
         "What a worker saves beside its own model and optimizer, to go on exactly."
-        if self._workers.machine:
-            self._workers.meet("gossip_state_dict()")
-        self._monitor.send_late()
-        self._monitor.note_changes(is_training=False)
-        with self._workers.communication():
-            saved = [[b.state_dict() for b in self._buckets if b.exchange is each] for each in self._exchanges]
-        noise = self._noise.state_dict() if self.correct_noise else None
-        mine = {"rank": self._workers.rank, "workers": self._workers.size, "machines": self._sizes}
-        loop = {"gradients": self._monitor.gradients.state_dict(), "loop": self._monitor.state_dict()}
-        return mine | {"buckets": saved, "noise": noise} | loop
-
-    @property
-    def _sizes(self) -> list[int] | None:
-        "Workers of each machine, if machines gossip."
-        return list(self._workers.machine.sizes) if self._workers.machine else None
+        if self.engine.workers.machine:
+            self.engine.workers.meet("gossip_state_dict()")
+        self.monitor.send_late()
+        self.monitor.note_changes(is_training=False)
+        state = self.engine.state_dict()
+        return state | {"gradients": self.monitor.gradients.state_dict(), "loop": self.monitor.state_dict()}
 
     def load_gossip_state_dict(
         self,
         state: dict[str, Any],  # what `gossip_state_dict` gave on the same rank
     ) -> None:  # raises UserError
         "Go on from a saved state, before or after the model and the optimizer do. All workers load together."
-        saved, here = (state["rank"], state["workers"]), (self._workers.rank, self._workers.size)
-        if saved != here:
-            known = "the gossip state is that of rank {} of {}, and this is rank {} of {}".format(*saved, *here)
-            raise UserError(f"{known}; let each worker load its own.")
-        if (machines := state.get("machines")) != self._sizes:
-            before, now = (
-                f"machines of {sizes} workers" if sizes else "single workers" for sizes in (machines, self._sizes)
-            )
-            raise UserError(
-                f"the gossip state was saved with gossip between {before}, but this run gossips between {now}."
-            )
-        self._workers.meet("load_gossip_state_dict()")
-        self._load_noise(state.get("noise"))
-        self._monitor.gradients.load_state_dict(state.get("gradients"))
+        self.engine.check_state(state)
+        self.engine.workers.meet("load_gossip_state_dict()")
+        self.engine.load_noise(state.get("noise"))
+        self.monitor.gradients.load_state_dict(state.get("gradients"))
         weights = dict(self.module.named_parameters())
-        with self._workers.communication():
+        with self.engine.workers.communication():
             for buckets in state["buckets"]:
                 names = [name for bucket in buckets for name in bucket["names"]]
                 if not weights.keys() >= set(names):
                     raise UserError("the gossip state belongs to a model with different parameters.")
-                if not any(names[0] in bucket.names for bucket in self._buckets):
-                    self._monitor.add_buckets([(name, weights[name]) for name in names])
-            by_names = {tuple(bucket["names"]): bucket for buckets in state["buckets"] for bucket in buckets}
-            if by_names.keys() != {tuple(bucket.names) for bucket in self._buckets}:
-                raise UserError(
-                    "the gossip state has different buckets; use the same optimizers, bucket_cap_mb and sync_every."
-                )
-            for bucket in self._buckets:
-                bucket.load_state_dict(by_names[tuple(bucket.names)])
-        self._monitor.load_state_dict(state.get("loop"))
-
-    def _load_noise(self, state: dict[str, Any] | None) -> None:
-        "Go on with the correction of a saved training, or without one."
-        if state is None and self.correct_noise and self._workers.size > 1:
-            self.correct_noise = False
-            if self._workers.rank == 0:
-                logger.info("the checkpoint was saved without correct_noise; resuming without it")
-        if state and self.correct_noise:
-            self._noise.load_state_dict(state, self.device)
+                if not any(names[0] in bucket.names for bucket in self.engine.buckets):
+                    self.monitor.add_buckets([(name, weights[name]) for name in names])
+            self.engine.load_buckets(state["buckets"])
+        self.monitor.load_state_dict(state.get("loop"))
 
     def __deepcopy__(self, memo: dict[int, Any]) -> "GossipDataParallel":
         "Another model with the same settings, such as a moving average of this one."
-        if not self._workers.machine:
+        if not self.engine.workers.machine:
             self.finish_pending()
         copy = type(self).__new__(type(self))
         memo[id(self)] = copy
-        copy._wrap(deepcopy(self.module, memo), self._workers, replace(self._options))
-        for name in ("device_ids", "topology", "broadcast_buffers", "_cfg"):
-            setattr(copy, name, getattr(self, name))
+        copy._wrap(deepcopy(self.module, memo), self.engine.workers, replace(self.engine.options))
+        copy.device_ids, copy.broadcast_buffers = self.device_ids, self.broadcast_buffers
+        copy.engine.topology, copy.engine.wire_class = self.engine.topology, self.engine.wire_class
         copy._monitor_loop()
         return copy.train(self.training)
 
@@ -532,7 +346,7 @@ class GossipDataParallel(DDPInterface):
         throw_on_early_termination: bool = False,  # whether all stop with the first
     ) -> Join:
         "As in DDP: train inside `with model.join():` if workers may have unlike numbers of batches."
-        if enable and self._workers.machine:
+        if enable and self.engine.workers.machine:
             raise UserError(
                 "between='machines' needs as many batches on all workers, as DistributedSampler gives them; "
                 "remove `join()`, or set between='workers'."
@@ -541,7 +355,7 @@ class GossipDataParallel(DDPInterface):
 
     def join_hook(self, **kwargs: Any) -> JoinHook:
         "For `join`: what a worker does that has no batch left."
-        return WithoutBatches(self._monitor)
+        return WithoutBatches(self.monitor)
 
     @property
     def join_device(self) -> torch.device:

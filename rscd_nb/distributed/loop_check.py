@@ -26,9 +26,9 @@ from torch.optim import Optimizer
 
 from .buffers import Buffers
 from .collectives import BackwardPasses, GradientMean
+from .noise import finds_squares, remembers_squares
 from .process_group import gather
 from .workers import Workers
-from ..models.noise import finds_squares, remembers_squares
 from ..torch_patches import latest_scaler
 
 # %% ../../nbs/distributed/loop_check.ipynb #b50b3443
@@ -366,6 +366,11 @@ _APART = 10  # backward passes between workers
 _ANYWAY = "; to force gossip, set correct_noise=False (rscd run: --uncorrected)"
 
 
+def _reports_after(passes: int) -> bool:
+    "Tell whether workers report after so many backward passes: 1, 2, 4, 8, ..."
+    return passes.bit_count() == 1
+
+
 class GradientSharing:
     "The gradients of one model."
 
@@ -405,7 +410,11 @@ class GradientSharing:
     @property
     def compares_next(self) -> bool:
         "True if the workers compare their reports after the next backward pass."
-        return not self._is_settled and self.passes & (self.passes + 1) == 0
+        return not self._is_settled and _reports_after(self.passes + 1)
+
+    def should_compare_reports(self) -> bool:
+        "Tell whether the workers compare their reports after this backward pass."
+        return _reports_after(self.passes)
 
     def before_forward(
         self,
@@ -447,10 +456,10 @@ class GradientSharing:
         if self._check is None:
             goes_on = self.passes > 1 and not self.are_averaged  # from a saved state
             self._check = LoopCheck(params, self.minds_noise, goes_on, self.against, self.may_take_turns)
-        is_watched = self.passes < 4 or self.passes & (self.passes + 1) == 0  # 1, 2, 3, 7, 15, ...
+        is_watched = self.passes < 4 or _reports_after(self.passes + 1)  # 1, 2, 3, 7, 15, ...
         if is_watched:
             self._check.note_missing(self.passes, self._hooks.missing)
-        if self.passes & (self.passes - 1) == 0:  # 1, 2, 4, 8, ...
+        if self.should_compare_reports():
             self._agree(self._check, params)
             self._buffers.exchange(self.passes, is_due=True)
         self._buffers.broadcast() if self.are_averaged else self._buffers.note()

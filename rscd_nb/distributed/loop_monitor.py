@@ -26,12 +26,12 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 from ..core import UserError
 from .bucket import GossipBucket, SharedMoment
 from .buffers import Buffers, LatestInputs
+from .engine import GossipEngine
 from .loop_check import GradientSharing, optimizers_of, shares_moment
+from .noise import remembers_squares
 from .process_group import Lookout
 from .replicas import checksum, shared_buffers, shared_parameters, trained_parameters
 from .transport import backend_for
-from .workers import Workers
-from ..models.noise import remembers_squares
 from ..torch_patches import NextCall, hooked_steps, watch_scalers, wrap_clipping, wrap_scaler_step
 
 # %% ../../nbs/distributed/loop_monitor.ipynb #97ee005b
@@ -162,12 +162,13 @@ def _after_step(optimizer: Optimizer, args: tuple, kwargs: dict) -> None:
 
 # %% ../../nbs/distributed/loop_monitor.ipynb #a4f6089e
 class LoopMonitor:
-    "Tells a `GossipDataParallel` what the training loop does."
+    "Tells the engine of a `GossipDataParallel` what the training loop does."
 
     def __init__(self, model: Any) -> None:
         self.model: Any = weakref.proxy(model)  # which owns this monitor
-        self._workers: Workers = model._workers
-        self._buckets: list[GossipBucket] = model._buckets
+        self._engine: GossipEngine = model.engine
+        self._workers, self._buckets = self._engine.workers, self._engine.buckets
+        self.is_averaged = False  # True inside `with model.averaged()`
         self._stepped_by: weakref.WeakKeyDictionary = weakref.WeakKeyDictionary()  # optimizer -> ids, buckets
         self._strangers: weakref.WeakKeyDictionary = weakref.WeakKeyDictionary()  # other models' optimizer -> its size
         self._evaluated = 0  # backward passes before the latest evaluation
@@ -213,7 +214,7 @@ class LoopMonitor:
 
     def begin_step(self, optimizer: Optimizer) -> None:
         "Mix in what has arrived, before an optimizer steps."
-        if self.model._is_averaged:
+        if self.is_averaged:
             raise UserError("an optimizer steps inside `with model.averaged()`; move the step out of that block.")
         if self._workers.machine and not self.model.require_backward_grad_sync:
             raise UserError(
@@ -233,7 +234,7 @@ class LoopMonitor:
             buckets = self._buckets_of(optimizer)
             self.has_new_weights = self.has_new_state = False
             _apply_deferred(buckets)
-            self.model._begin_update(buckets, self.model.require_backward_grad_sync)
+            self._engine.before_update(buckets, self.model.require_backward_grad_sync)
 
     def end_step(self, optimizer: Optimizer) -> None:
         "Send the new weights, after an optimizer has stepped them."
@@ -256,24 +257,24 @@ class LoopMonitor:
 
     def _exchange_without_update(self) -> None:
         "Do what the others do in a step that this worker has left out."
-        if self.model._is_averaged:
+        if self.is_averaged:
             return
         with self._workers.communication():
             self.send_late()
             for buckets in self._stepped:
                 self._notify_join()
                 with _deferred([bucket for bucket in buckets if bucket.is_sent_late]):
-                    self.model._begin_update(buckets, has_gradients=False)
-                    self.model._exchange(buckets)
+                    self._engine.before_update(buckets, has_gradients=False)
+                    self._engine.after_update(buckets)
 
     def _send(self, buckets: list[GossipBucket]) -> None:
         "Start the exchange of the buckets whose phase has come, at once or when the loop has changed their weights."
-        due = [bucket for bucket in buckets if self.model.is_due(bucket)]
+        due = [bucket for bucket in buckets if self._engine.algorithm.is_due(bucket)]
         for bucket in due:
             if bucket.is_sent_late:
                 bucket.note_weights()
                 self._late.append(bucket)
-        self.model._exchange([bucket for bucket in due if not bucket.is_sent_late])
+        self._engine.after_update([bucket for bucket in due if not bucket.is_sent_late])
 
     def send_late(self) -> None:
         "Start the exchanges that waited for the loop to change weights."
@@ -282,7 +283,7 @@ class LoopMonitor:
                 bucket.is_sent_late = bucket.is_changed(is_training=True)
             late, self._late = self._late, []
             with self._workers.communication():
-                self.model._exchange(late)
+                self._engine.after_update(late)
 
     def meet(self, call: str) -> None:
         "Wait for the others at a call. Who has left out the latest steps exchanges as often as they did."
@@ -291,8 +292,8 @@ class LoopMonitor:
         most = [max(steps) for steps in zip(*everyone)]
         with self._workers.communication():
             while behind := [bucket for bucket, steps in zip(self._buckets, most) if bucket.steps < steps]:
-                self.model._begin_update(behind, has_gradients=False)  # step by step, as the others sent them
-                self.model._exchange(behind)
+                self._engine.before_update(behind, has_gradients=False)  # step by step, as the others sent them
+                self._engine.after_update(behind)
 
     # forward passes
 
@@ -312,8 +313,8 @@ class LoopMonitor:
             self.gradients.may_end_early = self.model._join_config.enable
             if self.gradients.are_averaged and is_synced:
                 Join.notify_join_context(self.model)
-            self.model._weights = list(shared_parameters(self.model.module).values())
-            self.gradients.before_forward([p for p in self.model._weights if p.requires_grad], is_synced)
+            self._engine.weights = list(shared_parameters(self.model.module).values())
+            self.gradients.before_forward([p for p in self._engine.weights if p.requires_grad], is_synced)
         if is_synced and not self.gradients.are_averaged:
             if self.gradients.cycle.forward():
                 self._exchange_without_update()
@@ -322,6 +323,13 @@ class LoopMonitor:
                 self._notify_join(is_early=True)
         if self.model.rounds_per_step == 1:
             self.send_late()
+
+    def allows_mixing(self) -> bool:
+        "Tell whether pending messages belong to the present weights; look first whether the loop has changed those."
+        if self.was_replaced or self.is_averaged:
+            return False
+        self.note_changes(torch.is_grad_enabled())
+        return True
 
     def after_forward(self, args: Any, kwargs: Any) -> None:
         "Tell what the model has done to its buffers from what the loop will do."
@@ -345,7 +353,7 @@ class LoopMonitor:
     def _have_all_loaded(self) -> bool:
         "Tell whether all workers have loaded weights. One alone may have, to evaluate a moving average."
         wait = 1.0 if self._has_loaded_alone else min(10.0, self._workers.timeout / 8)
-        self._has_loaded_alone = not self._workers.do_all("load", self.gradients.passes, 0, wait)
+        self._has_loaded_alone = not self._workers.all_ranks_reached("load", self.gradients.passes, 0, wait)
         if self._has_loaded_alone and not self._has_told_of_loading:
             self._has_told_of_loading = True
             logger.warning(
@@ -403,15 +411,18 @@ class LoopMonitor:
         self._without_gradients = now
         if is_part_of_training:  # such as a teacher's pass
             return
-        if now - before <= 3 or self.gradients.are_averaged or self.model._is_averaged or not self._buckets:
+        steps_since_average = now - before  # counted in backward passes
+        if steps_since_average <= 3 or self.gradients.are_averaged or self.is_averaged or not self._buckets:
             return
-        is_cheap = sum(len(bucket.flat) for bucket in self._buckets) < _SMALL or now - before >= _SELDOM
+        is_cheap = sum(len(bucket.flat) for bucket in self._buckets) < _SMALL or steps_since_average >= _SELDOM
         if not is_cheap:
             return
         self._evaluated, are_together = now, False
         with suppress(DistError):  # the store has ended with rank 0, and this worker evaluates alone
             self.buffers.exchange(now)
-            are_together = self._workers.do_all("evaluate", now, before, self.gradients.time_to_meet, self.was_replaced)
+            are_together = self._workers.all_ranks_reached(
+                "evaluate", now, before, self.gradients.time_to_meet, self.was_replaced
+            )
         if are_together:
             self.buffers.exchange(now, is_due=True)
             self._take_mean()
@@ -424,7 +435,7 @@ class LoopMonitor:
                 return
             if not self._workers.machine:
                 self.model.finish_pending()
-            (self._mix_and_keep if self.model._mixing_keeps_mean else self.model._mix_all)(self._buckets)
+            (self._mix_and_keep if self._engine.mixing_keeps_mean else self._engine.mix_all)(self._buckets)
             self._workers.average([*weights, *self.buffers.to_average])
             self.latest_inputs.measure(self._workers.average)
             self.buffers.note()
@@ -450,7 +461,7 @@ class LoopMonitor:
             if bucket.pending:
                 bucket.read_weights()
                 own = bucket.flat.clone()
-                self.model.mix(bucket)
+                self._engine.algorithm.mix(bucket)
                 bucket.flat.copy_(own)
                 bucket.write_weights()
 
@@ -479,7 +490,7 @@ class LoopMonitor:
         "Buckets that have these weights and no others."
         partly = [b for b in self._buckets if 0 < sum(id(p) in ids for p in b.params) < len(b.params)]
         if partly:
-            self.model._mix_all(partly)
+            self._engine.mix_all(partly)
             for bucket in partly:
                 bucket.read_weights()
                 self._workers.average([bucket.flat])
@@ -500,14 +511,12 @@ class LoopMonitor:
         self._workers.check_alike("optimizer.step()", {f"the weight {name}": "stepped" for name, _ in named})
         stepper: Any = optimizer or next(optimizers_of(p for _, p in named), None)
         channels = 2 if shares_moment(stepper) else 1
-        buckets = []
-        for k, (run, phase) in enumerate(self.model._plan_buckets(named)):
-            bucket = GossipBucket(run, self.model.device, self.model._new_wire, [], phase, channels * k)
+        buckets = self._engine.new_buckets(named, channels)
+        for bucket in buckets:
             bucket.may_change = True
             if channels == 2:
                 bucket.moment = SharedMoment(stepper, bucket.params, bucket.channel + 1)
-            buckets.append(bucket)
-        self.model._connect(buckets)
+        self._engine.connect(buckets)
         for bucket in buckets:
             self._remember_weights(bucket)
 
@@ -520,7 +529,7 @@ class LoopMonitor:
         reference = bucket.flat.clone()
         self._workers.synchronize([reference])
         bucket.flat[bucket.padding] = reference[bucket.padding]
-        self.model._begin_exchanges(bucket, reference)
+        self._engine.begin_exchanges(bucket, reference)
 
     def _share_weights(self) -> None:
         "Give all workers the same weights and the same state of optimizers, and forget what they have exchanged."
@@ -573,22 +582,22 @@ class LoopMonitor:
     def _observe(self, loss_scale: Tensor | None = None) -> None:
         "Have new gradients looked at, once."
         if self.gradients.are_new:
-            self.model._observe_noise(loss_scale)
+            self._engine.observe_noise(loss_scale)
             self.gradients.are_new = False
             if self._workers.rank == 0:
                 _tell_of_correction(self._workers.models)
 
     @property
     def _has_noise(self) -> bool:
-        return self.model._corrects_noise and not self.gradients.are_averaged
+        return self._engine.corrects_noise and not self.gradients.are_averaged
 
     def kept_length(self, weights: list[Tensor]) -> Tensor | float:
         "The share of these weights' gradient's length that the workers' mean keeps; 1 if they are of another model."
-        ids = {id(p) for p in self.model._weights} if self._has_noise else ()
+        ids = {id(p) for p in self._engine.weights} if self._has_noise else ()
         if not any(id(p) in ids for p in weights):
             return 1.0
         self._observe()
-        return self.model._noise.kept.sqrt()
+        return self._engine.noise.kept.sqrt()
 
     def note_clipping(self) -> None:
         "Take what `clip_grad_norm_` did to gradients for harmless."
@@ -599,7 +608,7 @@ class LoopMonitor:
         suits = self._has_noise and remembers_squares(optimizer) and self.gradients.suit(optimizer)
         if suits and not (self._is_corrected or shares_moment(optimizer)):
             self._observe(None if after_step else getattr(optimizer, "grad_scale", None))  # a fused one unscales itself
-            self._is_corrected = self.model._remove_noise(optimizer, after_step)
+            self._is_corrected = self._engine.remove_noise(optimizer, after_step)
 
 # %% ../../nbs/distributed/loop_monitor.ipynb #ebebfd46
 def _scaler_step(step: Callable, scaler: Any, optimizer: Optimizer, *args: Any, **kwargs: Any) -> float | None:
@@ -648,22 +657,22 @@ class WithoutBatches(JoinHook):
         monitor._idle_steps += 1
         if monitor.gradients.are_averaged:
             return monitor.gradients.average_zeros()
-        with model._workers.communication():
+        with model.engine.workers.communication():
             monitor.send_late()
-            if not model._buckets:  # it never had a batch
+            if not model.engine.buckets:  # it never had a batch
                 monitor.add_buckets(
                     [(name, p) for name, p in shared_parameters(model.module).items() if p.requires_grad]
                 )
-            stepped = monitor._stepped or [model._buckets]
+            stepped = monitor._stepped or [model.engine.buckets]
             buckets = stepped[next(self._turns) % len(stepped)]
-            model._begin_update(buckets, has_gradients=False)
-            model._exchange(buckets)
+            model.engine.before_update(buckets, has_gradients=False)
+            model.engine.after_update(buckets)
 
     def post_hook(self, is_last_joiner: bool) -> None:
         "Count on from the same backward pass. Where gradients are averaged, take the weights of who ended last."
         model, gradients = self.monitor.model, self.monitor.gradients
-        with model._workers.communication():
-            are_last, passes = zip(*model._workers.meet("join()", [is_last_joiner, gradients.passes]))
+        with model.engine.workers.communication():
+            are_last, passes = zip(*model.engine.workers.meet("join()", [is_last_joiner, gradients.passes]))
             gradients.passes, self.monitor._idle_steps = max(passes), 0
             if gradients.are_averaged:
-                model._workers.synchronize(trained_parameters(model.module), are_last.index(True))
+                model.engine.workers.synchronize(trained_parameters(model.module), are_last.index(True))

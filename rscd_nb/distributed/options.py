@@ -16,12 +16,12 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from ..config import OTHER_NAMES, TrainConfig
 from ..core import UserError
 from .compression import WIRES
 from .replicas import shared_parameters, trained_parameters
 from .topology import Topology, make_topology
 from .transport import backend_for, check_unlike
+from ..methods import OTHER_NAMES
 
 # %% ../../nbs/distributed/options.ipynb #391a76ba
 def default_topology(
@@ -80,8 +80,8 @@ class GossipOptions:
         self.order = self.order or default_order(self.between, self.rounds_per_step)
 
     @classmethod
-    def from_config(cls, cfg: TrainConfig) -> "GossipOptions":
-        "The options of a run."
+    def from_config(cls, cfg: Any) -> "GossipOptions":
+        "The options of a run, from its `TrainConfig`."
         return cls(**{f.name: getattr(cfg, OTHER_NAMES.get(f.name, f.name)) for f in fields(cls)})
 
     def check(self) -> None:  # raises UserError

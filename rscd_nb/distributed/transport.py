@@ -11,14 +11,13 @@ import platform
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate
-from typing import cast
+from typing import Any, cast
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 from torch.profiler import record_function
 
-from ..config import TrainConfig
 from ..core import UserError
 from .process_group import World, gather, message_timeout
 from .topology import Topology
@@ -266,7 +265,7 @@ def equal_machines(
 
 
 def count_machines(
-    cfg: TrainConfig,  # may have workers_per_node
+    cfg: Any,  # a run's `TrainConfig`, which may have workers_per_node
     workers: int,  # in all
 ) -> int | None:  # raises UserError; None: only the workers can tell, when they have met
     "Number of machines, as far as one worker, or its launcher, knows it."

@@ -134,7 +134,7 @@ class Workers:
         keys = [f"{2**power}/{self.rank}" for power in range(number.bit_length(), 40)]
         store.multi_set(keys, ["null"] * len(keys))
 
-    def do_all(
+    def all_ranks_reached(
         self,
         what: str,  # that this worker begins to do
         now: int,  # when, in backward passes
@@ -165,7 +165,7 @@ class Workers:
         return store
 
     def restart(self, what: str, before: int) -> None:
-        "Have `do_all` resume from a saved state, in which this worker last did something after so many passes."
+        "Have `all_ranks_reached` resume from a saved state, whose latest call came after so many passes."
         self._restarts += 1
         self._announce(what, before)
 

@@ -132,12 +132,12 @@ class FinalModels:
         if module not in self._models:
             self._frozen[module] = _frozen_checksums(module)
         elif earlier := gossip_of(self._models[module][0]):  # a cycle would keep it alive, and gossiping
-            del earlier.averaged, earlier._workers.communication
+            del earlier.averaged, earlier.engine.workers.communication
         self._models[module] = model, replacements
         self._saved.pop(module, None)
         if gossip := gossip_of(model):  # it writes weights in these two contexts only
             gossip.averaged = partial(replacements.ignoring, gossip.averaged)
-            gossip._workers.communication = partial(replacements.ignoring, gossip._workers.communication)
+            gossip.engine.workers.communication = partial(replacements.ignoring, gossip.engine.workers.communication)
 
     def stepped(self, optimizer: Optimizer) -> None:
         "Note an optimizer's step."
@@ -149,7 +149,7 @@ class FinalModels:
         model, replacements = self._models[module]
         group, gossip = model.process_group, gossip_of(model)
         if gossip:
-            gossip._monitor.meet("--save-mean")
+            gossip.monitor.meet("--save-mean")
         count = replacements.count()
         digest = [_checksum(p) for p in module.parameters() if p.requires_grad] if count else None
         counts, digests = zip(*gather((count, digest), group))

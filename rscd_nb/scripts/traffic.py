@@ -107,7 +107,7 @@ class Traffic:
         self._after_backward()
         for gossip, counted in list(self._gossiped.items()):
             links = 1.0
-            if gossip.between == "workers" and not gossip._monitor.gradients.are_averaged and (here := local_ranks()):
+            if gossip.between == "workers" and not gossip.monitor.gradients.are_averaged and (here := local_ranks()):
                 links = _senders(gossip.topology.rounds, here)
             self._gossiped[gossip] = gossip.bytes_sent
             self._bytes += links * (gossip.bytes_sent - counted)

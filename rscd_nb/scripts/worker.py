@@ -140,7 +140,7 @@ class _Watch:
         self.sent = (self.sent[0] if len(self.ends) > 1 else total), total
         for number, reference in enumerate(self.models):
             if (model := reference()) is not None:
-                self.averaged[number] = not (gossip := gossip_of(model)) or gossip._monitor.gradients.are_averaged
+                self.averaged[number] = not (gossip := gossip_of(model)) or gossip.monitor.gradients.are_averaged
                 self.facts["method"] = vars(gossip or model).get("method", "gossip" if gossip else self.plan.name)
 
     def steps(self) -> int:
