@@ -13,11 +13,16 @@ ROOT = Path(__file__).resolve().parent.parent
 BIN = shlex.quote(str(Path(sys.executable).parent))
 SLOW = ("experiments/", "tutorials/", "slow/", "browser", "reports")  # not for every change; how their names begin
 LONGEST = (  # begin first, so that no core is idle at the end; each of xdist's workers takes two at the start
-    "slow/machines",
+    "slow/machines_elastic",
     "80_cli",
     "experiments/slurm",
     "experiments/resume",
     "slow/site",
+    "slow/machines_restart",
+    "slow/machines_script",
+    "slow/machines_waiting",
+    "slow/machines",
+    "slow/machines_network",
     "82_callers",
     "reference",
     "tutorials/fine_tune_gpt2",

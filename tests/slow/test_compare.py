@@ -13,7 +13,7 @@ from pathlib import Path
 
 import psutil
 import torch
-from test_machines import LIMIT, joined
+from desks import LIMIT, joined
 
 from rscd_nb.jobs.netlab import obstacle
 from rscd_nb.methods import LABELS

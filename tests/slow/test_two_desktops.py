@@ -7,7 +7,7 @@ import unittest
 from pathlib import Path
 
 import torch
-from test_machines import LIMIT, ROOT, joined
+from desks import LIMIT, ROOT, joined
 
 from rscd_nb.jobs.netlab import obstacle
 
