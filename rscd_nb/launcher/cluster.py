@@ -128,9 +128,7 @@ class Cluster:
     own_folders: bool = False  # whether each node writes run folders of its own
     workers: tuple[int, ...] = ()  # on each node; empty: as many on all
     varies: bool = False  # whether nodes come and go while a run goes on
-    ready: Callable[[], None] | None = field(
-        default=None, compare=False
-    )  # called before workers start; returns when all nodes are about to
+    ready: Callable[[], None] | None = field(default=None, compare=False)  # waits until all nodes can start workers
 
     @classmethod
     def from_slurm(cls) -> "Cluster":  # raises UserError

@@ -432,7 +432,7 @@ def _finished_alone(
     who: dict[NodeState, list[str]],  # machines by the way in which their parts ended
 ) -> str:  # empty if all have finished
     "What it means that some have finished."
-    others = [name for how, names in who.items() if how is not NodeState.FINISHED for name in names]
+    others = [name for how, names in who.items() if how != NodeState.FINISHED for name in names]
     if not others:
         return ""
     if NodeState.FAILED in who or NodeState.LEFT in who:
