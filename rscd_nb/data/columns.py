@@ -157,7 +157,7 @@ def _class_column(table: Table, among: Sequence[int]) -> int:  # raises UserErro
     ids = table.headed(_FILE, among) + table.headed(re.compile(f"id|{_INDEX.pattern}"), among)
     left = []
     for k in among:
-        cells = table.cells(k)
+        cells = [row[k] for row in table.rows if row[k]]  # not the sample: there a small class looks like an id
         distinct = len(set(cells))
         if cells and not (distinct == len(cells) > 1 and k in ids or distinct > max(10, 0.9 * len(cells))):
             left.append(k)

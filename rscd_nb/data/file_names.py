@@ -50,6 +50,7 @@ class FileIndex:
                 self._exact.setdefault(key, []).append(path)
             for key in set(map(_relaxed, keys)):
                 self._relaxed.setdefault(key, []).append(path)
+        self._splits_share_names = any(len(set(map(split_of, same)) - {None}) > 1 for same in self._exact.values())
 
     def _lookup(self, cell: str) -> tuple[list[str], list[str]]:
         "The folders that a cell names, and the files of its name in any folder."
@@ -69,16 +70,18 @@ class FileIndex:
         return self._lookup(cell)[1] == self._lookup(other)[1]
 
     def find(self, cell: str, split: str = "train") -> list[str]:  # all in one folder; raises UserError
-        "The files that a cell refers to. `split` decides between split folders that both have the name."
+        "The files that a cell refers to. Where split folders share names, a bare name is one of `split`."
         folders, paths = self._lookup(cell)
-        ranked: dict[str, tuple[bool, int, bool, bool]] = {}
+        ranked: dict[str, tuple[bool, int]] = {}
         for path in paths:
             inside = [_relaxed(folder) for folder in path.split("/")[:-1]]
             shared = min(len(inside), len(folders))
             if inside[len(inside) - shared :] == folders[len(folders) - shared :]:
-                ranked[path] = inside == folders, shared, split_of(path) is None, split_of(path) == split
+                ranked[path] = inside == folders, shared
         top = max(ranked.values(), default=None)
         best = [path for path, rank in ranked.items() if rank == top]
+        if self._splits_share_names and not any(map(split_named, folders)):
+            best = [path for path in best if split_of(path) in (split, None)]
         if other := next((path for path in best if stem_of(path) != stem_of(best[0])), None):
             raise UserError(
                 f"{cell!r} may be {best[0]} or {other}; give full paths in the labels file, or split one folder alone."

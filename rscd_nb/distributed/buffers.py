@@ -188,10 +188,10 @@ def measure_statistics(
 ) -> None:
     "Give layers the running statistics of these passes, over all workers. One that is not called keeps its own."
     known = [(m.momentum, m.running_mean.clone(), m.running_var.clone(), m.num_batches_tracked) for m in norms]
-    for m in norms:
+    for m, (*_, batches) in zip(norms, known):
         m.train()
         m.momentum = 1.0  # running statistics become those of the last pass
-        m.num_batches_tracked = None
+        m.num_batches_tracked = batches if batches is None else batches.clone()  # SyncBatchNorm requires one
     try:
         calls, first, second = _moments(norms, passes)
     finally:

@@ -11,7 +11,8 @@ import os
 import shutil
 import stat
 import tempfile
-from collections.abc import Callable, Iterable
+from collections import Counter
+from collections.abc import Callable, Container, Iterable
 from contextlib import suppress
 from pathlib import Path
 
@@ -43,6 +44,12 @@ def _named(paths: Iterable[Path]) -> str:
     first, *others = sorted(paths)
     name = first.relative_to(Path.cwd()) if first.is_relative_to(Path.cwd()) else first
     return f"{name} and {len(others)} more file{'s' * (len(others) > 1)}" if others else str(name)
+
+
+def _top_folder(path: Path, new: Container[Path]) -> Path:
+    "A file's topmost folder below the working directory; elsewhere, its topmost new folder."
+    below = [folder for folder in path.parents if Path.cwd() in folder.parents or folder in new]
+    return below[-1] if below else path.parent
 
 
 def _same_contents(first: Path, second: Path) -> bool:
@@ -88,11 +95,15 @@ class Rollback:
         return found.st_mtime < self._began and not self._is_original(found)
 
     def _downloads(self, new: dict[Path, os.stat_result]) -> set[Path]:
-        "The new files from before the first backward pass: all, for they may depend on each other, or none."
+        "The new files from before the first backward pass. A folder's files stay together: all, or none."
         training = self._time_of("training")
         files = {path: found for path, found in new.items() if not stat.S_ISDIR(found.st_mode)}
         early = {path for path, found in files.items() if found.st_ctime < training and not self._is_original(found)}
-        return early if sum(files[path].st_size for path in early) >= _DOWNLOAD else set()
+        folders = {path: _top_folder(path, new) for path in early}
+        sizes = Counter[Path]()
+        for path, folder in folders.items():
+            sizes[folder] += files[path].st_size
+        return {path for path, folder in folders.items() if sizes[folder] >= _DOWNLOAD}
 
     def run(self) -> None:  # raises NotRestored
         "Restore all that can be restored."
