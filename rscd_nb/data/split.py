@@ -54,11 +54,20 @@ def _from_folders(home: Path, wanted: Sequence[str], splits: Sequence[str]) -> L
     return Labels(labels, notes, reading=[f"classes: the subfolders of {home}"])
 
 
+def _without_earlier_split(home: Path, paths: list[str]) -> list[str]:
+    "Drop the hard links that an earlier split made of files outside the split folders."
+    if not any(map(split_of, paths)):
+        return paths
+    inodes = {path: os.lstat(home / path).st_ino for path in paths}
+    originals = {(inodes[path], os.path.basename(path)) for path in paths if not split_of(path)}
+    return [path for path in paths if not (split_of(path) and (inodes[path], os.path.basename(path)) in originals)]
+
+
 def _from_table(
     home: Path, table: Path, encoding: str | None, columns: Sequence[str], wanted: Sequence[str]
 ) -> Labels:  # raises UserError
     "Label files by a labels file."
-    paths = files_below(home)
+    paths = _without_earlier_split(home, files_below(home))
     labels = read_labels(table, paths, encoding, columns, wanted)
     named, notes = set(map(stem_of, labels.named)), list(labels.notes)
     if others := list({stem_of(p): p for p in paths if is_named_image(p) and stem_of(p) not in named}.values()):
