@@ -20,6 +20,7 @@ import execute
 import quarto
 import yaml
 from nbdev.config import get_config
+from nbdev.doclinks import _nbpath2html
 
 ROOT = Path(__file__).resolve().parent.parent
 REPORTS = ("reports/method.md", "reports/results.md")
@@ -264,14 +265,29 @@ def process_notebooks() -> Path:
     return tree
 
 
+def documented(tree: Path) -> set[str]:
+    """The functions and classes that have a heading, as PAGE#ANCHOR. Those of `exporti` cells have none."""
+    found = set()
+    for path in tree.rglob("*.ipynb"):
+        page = _nbpath2html(path.relative_to(tree)).as_posix()
+        found |= {f"{page}#{name.lower()}" for name in re.findall(r'(?:"|\\n)#+ (\w+)(?:\\n|")', path.read_text())}
+    return found
+
+
 def link_within(tree: Path) -> None:
     """Make nbdev's links to functions relative: the site works at any address, and as a folder."""
     config = get_config(path=ROOT)
     site = re.escape(f"]({config.doc_host}{config.doc_baseurl}/")
     method = rf"({site}[^)#]*#\w+)\.\w+\)"  # has no heading: the link leads to its class
+    headings = documented(tree)
+
+    def to_heading_or_page(link: re.Match) -> str:
+        return link[0] if link[2] + link[3] in headings else f"{link[1]}{link[2]})"
+
     for path in tree.rglob("*.ipynb"):
         up = "../" * (len(path.relative_to(tree).parts) - 1) or "./"
         change_texts(path, partial(re.sub, method, r"\1)"))
+        change_texts(path, partial(re.sub, rf"({site})([^)#]*)(#\w+)\)", to_heading_or_page))
         change_texts(path, partial(re.sub, site, f"]({up}"))
 
 
