@@ -279,6 +279,7 @@ def link_within(tree: Path) -> None:
     config = get_config(path=ROOT)
     site = re.escape(f"]({config.doc_host}{config.doc_baseurl}/")
     method = rf"({site}[^)#]*#\w+)\.\w+\)"  # has no heading: the link leads to its class
+    nested = rf"\[\[(`[^`]+`){site}[^)]*\)\]\("  # nbdev's link in the text of an author's link, which wins
     headings = documented(tree)
 
     def to_heading_or_page(link: re.Match) -> str:
@@ -286,6 +287,7 @@ def link_within(tree: Path) -> None:
 
     for path in tree.rglob("*.ipynb"):
         up = "../" * (len(path.relative_to(tree).parts) - 1) or "./"
+        change_texts(path, partial(re.sub, nested, r"[\1]("))
         change_texts(path, partial(re.sub, method, r"\1)"))
         change_texts(path, partial(re.sub, rf"({site})([^)#]*)(#\w+)\)", to_heading_or_page))
         change_texts(path, partial(re.sub, site, f"]({up}"))

@@ -187,7 +187,7 @@ def _unpacked(packed: PackedRun) -> Run:  # raises UserError
     try:
         _check(run)
         if run.record["run"] != packed.run or run.record["steps"] != max(line["step"] for line in run.scores):
-            raise ValueError("its name or its last step is another one's")
+            raise ValueError("its name or its last step belongs to another run")
     except (KeyError, TypeError, AttributeError, ValueError) as e:
         why = " ".join(str(e).split())[:120]
         text = f"{packed.place} cannot be read by this version ({why}); restore the file or delete that line."
