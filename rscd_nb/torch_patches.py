@@ -183,6 +183,14 @@ def wrap_collective(name: str, around: Callable) -> None:
     _wrap(import_module("torch.distributed"), name, around)
 
 
+def caller_of_collective(depth: int) -> tuple[str, str]:
+    "Module and function that called a wrapped collective; `depth` frames lie between this call and the wrapper."
+    frame: Any = sys._getframe(depth + 1)
+    while (module := frame.f_globals.get("__name__", "")) == __name__:
+        frame = frame.f_back
+    return module, frame.f_code.co_name
+
+
 def wrap_start_processes(around: Callable) -> None:
     "Have `torch.multiprocessing.spawn` and `start_processes` call `around(start_processes, ...)`."
     for module in ("torch.multiprocessing.spawn", "torch.multiprocessing"):

@@ -8,7 +8,6 @@ __all__ = []
 # %% ../../nbs/scripts/traffic.ipynb #96813eda
 import inspect
 import os
-import sys
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
@@ -22,7 +21,7 @@ from torch.optim import Optimizer
 from ..distributed.data_parallel import GossipDataParallel
 from ..distributed.ddp_interface import TorchDDP
 from ..distributed.methods import ring_factor
-from ..torch_patches import wrap_collective, wrap_ddp_post_forward
+from ..torch_patches import caller_of_collective, wrap_collective, wrap_ddp_post_forward
 
 # %% ../../nbs/scripts/traffic.ipynb #90ad87fb
 class StepCounter:
@@ -133,11 +132,9 @@ class Traffic:
 
     def _is_counted_elsewhere(self) -> bool:
         "Tell from its caller whether the running collective is part of a method."
-        frame: Any = sys._getframe(2)
-        while (module := frame.f_globals.get("__name__", "")) == wrap_collective.__module__:
-            frame = frame.f_back
+        module, function = caller_of_collective(depth=2)
         if module.startswith("rscd_nb."):
-            return frame.f_code.co_name != "average_"
+            return function != "average_"
         return self._has_method and module.endswith(".powerSGD_hook")
 
     def _collective(
