@@ -99,14 +99,27 @@ _MEMORIES: dict[str, Callable[[dict[str, Any]], float | None]] = {  # of squares
 }
 
 
-def _squares(optimizer: Optimizer, weights: set[int]) -> Iterable[tuple[float, list[Tensor], list[Tensor]]]:
+_WITH_L2 = (torch.optim.Adam, torch.optim.NAdam, torch.optim.RAdam, torch.optim.RMSprop, torch.optim.Adagrad)
+
+
+def _as_squared(optimizer: Optimizer, group: dict[str, Any], held: list[Any], scale: Tensor | None) -> list[Tensor]:
+    "The gradients as the optimizer squares them: with the L2 penalty, unless weight decay is decoupled."
+    if not (isinstance(optimizer, _WITH_L2) and group.get("weight_decay")) or group.get("decoupled_weight_decay"):
+        return [p.grad for p in held]
+    penalty = -group["weight_decay"] if group.get("maximize") else group["weight_decay"]
+    return [p.grad.add(p if scale is None else p * scale, alpha=penalty) for p in held]
+
+
+def _squares(
+    optimizer: Optimizer, weights: set[int], scale: Tensor | None
+) -> Iterable[tuple[float, list[Tensor], list[Tensor]]]:
     "By group: how long squares are remembered, their mean, and the gradients. Only of these weights, by id."
     for group in optimizer.param_groups:
         for name, decay_of in _MEMORIES.items():
             held = [p for p in group["params"] if id(p) in weights and p.grad is not None and not p.grad.is_sparse]
             held = [p for p in held if isinstance(optimizer.state.get(p, {}).get(name), Tensor)]
             if held and (decay := decay_of(group)):
-                yield decay, [optimizer.state[p][name] for p in held], [p.grad for p in held]
+                yield decay, [optimizer.state[p][name] for p in held], _as_squared(optimizer, group, held, scale)
 
 
 def _subtract_squares(sums: list[Tensor], gradients: list[Tensor], factor: Tensor) -> None:
@@ -143,12 +156,14 @@ def remove_noise(
     if overflown is not None and float(overflown):  # a fused optimizer leaves this step out by itself
         return False
     found = False
-    for decay, sums, gradients in _squares(optimizer, weights):
+    for decay, sums, gradients in _squares(optimizer, weights, None if after_step else scale):
         found = True
         factor = 1 - kept if decay == 1 else (1 - kept) * (1 - decay) / (1 if after_step else decay)
         if scale is not None and not after_step:  # and divides gradients by their scale
             factor = factor / scale.to(factor.device).square()
         _subtract_squares(sums, gradients, factor)
+        if after_step and (real := [t for t in sums if not t.is_complex()]):
+            torch._foreach_clamp_min_(real, 0.0)  # the L2 penalty was that of the weights before the step
         if after_step:
             torch._foreach_clamp_min_(sums, 0.0)
     return found
