@@ -7,6 +7,7 @@ __all__ = []
 
 # %% ../../nbs/data/class_names.ipynb #4993bf6a
 import re
+import sys
 import unicodedata
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
@@ -72,6 +73,11 @@ def _doubt(name: str, names: Collection[str]) -> str:
 def _must_be_folder_name(name: str, table: Path) -> None:  # raises UserError
     if re.search(r"[/\\]|^\.", name) or len(name.encode()) > 200:
         raise UserError(f"{table} has the class {name[:40]!r}, which is not a valid folder name; rename it there.")
+    try:
+        name.encode(sys.getfilesystemencoding())
+    except UnicodeEncodeError:
+        problem = f"has the class {name[:40]!a}, which this locale cannot write as a folder name"
+        raise UserError(f"{table} {problem}; set PYTHONUTF8=1 and run the command again.") from None
 
 # %% ../../nbs/data/class_names.ipynb #7ec0b8de
 def class_names(
