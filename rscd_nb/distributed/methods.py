@@ -6,7 +6,7 @@
 __all__ = ['ring_factor', 'powersgd_bytes', 'parallelize']
 
 # %% ../../nbs/distributed/methods.ipynb #7728d99f
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from dataclasses import dataclass, field
@@ -21,10 +21,10 @@ from torch.futures import Future
 from torch.nn.parallel import DistributedDataParallel
 
 from ..core import UserError
-from .bucket import GossipBucket, fill_buckets
 from .data_parallel import GossipDataParallel
 from .ddp_interface import TorchDDP
-from .engine import GossipEngine
+from .local_sgd import _ONLY_GOSSIP, DiLoCoDataParallel, _refuse
+from .local_sgd import DiLoCoEngine as DiLoCoEngine
 from .options import check_count, check_takes_rank
 from .process_group import gather, keep_group
 from .replicas import shared_parameters, skip_equal_tensors, trained_parameters
@@ -32,107 +32,6 @@ from .transport import Machine, count_workers, swap, whereabouts
 from ..methods import METHODS as _TABLE
 from ..methods import OTHER_NAMES
 from ..torch_patches import loss_scale, watch_scalers, with_orthogonalize, without_gpu
-
-# %% ../../nbs/distributed/methods.ipynb #0a092824
-class DiLoCoEngine(GossipEngine):
-    "An engine whose workers train alone for some steps; then an outer optimizer moves what they share."
-
-    mixing_keeps_mean = False
-
-    def check_compression(self) -> None:  # raises UserError
-        if self.wire_class.pairs_only:
-            name = self.options.compression
-            raise UserError(f"compression {name} works only between pairs of workers; choose fp32 or int4.")
-
-    def plan_buckets(self, named: Sequence[tuple[str, Tensor]]) -> list[tuple[list[tuple[str, Tensor]], int]]:
-        size_mb = sum(p.numel() for _, p in named) * 4 / 2**20
-        runs = fill_buckets(named, size_mb / self.options.fragments)
-        return [(run, k * self.options.sync_every // len(runs)) for k, run in enumerate(runs)]
-
-    def begin_exchanges(self, bucket: GossipBucket, reference: Tensor | None = None, groups: Any = None) -> None:
-        shared = bucket.flat if reference is None else reference
-        bucket.memory = {"shared": shared.clone()} | {
-            name: torch.zeros_like(shared) for name in ("momentum", "left out")
-        }
-
-    def is_due(self, bucket: GossipBucket) -> bool:
-        return self.workers.models > 1 and bucket.steps % self.options.sync_every == bucket.phase
-
-    def mix(self, bucket: GossipBucket) -> None:
-        "Take the outer step, if its exchange has had its time."
-        age = (
-            bucket.steps - bucket.phase - 1
-        ) % self.options.sync_every + 1  # of the exchange; steps left out count, too
-        if not bucket.pending or age < self.options.overlap:
-            return
-        bucket.pending.wait()
-        change, memory, options = self._mean_change(bucket, bucket.pending.messages), bucket.memory, self.options
-        memory["momentum"].mul_(options.outer_momentum).add_(change)
-        memory["shared"].sub_(change.add_(memory["momentum"], alpha=options.outer_momentum), alpha=options.outer_lr)
-        bucket.read_weights()
-        bucket.flat.lerp_(memory["shared"], 0.5) if options.overlap else bucket.flat.copy_(memory["shared"])
-        bucket.write_weights()
-        bucket.pending = None
-
-    def _mean_change(self, bucket: GossipBucket, messages: list[Tensor]) -> Tensor:
-        "The mean of the messages that have arrived."
-        n = self.workers.models
-        if bucket.wire.sums and n > 2:
-            return messages[1].div_(n)
-        total = torch.zeros_like(bucket.flat)
-        for message in messages:
-            bucket.wire.add(total, message, 1 / n)
-        return total
-
-    def send(self, bucket: GossipBucket) -> None:
-        "Start to exchange the change since the latest outer step, if the bucket's phase has come."
-        if not self.algorithm.is_due(bucket):
-            return
-        bucket.note_weights()
-        change = bucket.wire.error_feedback * bucket.memory["left out"] + bucket.memory["shared"] - bucket.flat
-        message = bucket.wire.encode(change, [torch.zeros_like(change)], 0)
-        bucket.wire.add(left_out := change.clone(), message, -1.0)
-        bucket.memory["left out"] = left_out
-        bucket.pending = bucket.exchange.start(
-            message, self.topology.peers(self.workers.model_rank, 0), bucket.channel, bucket.wire.sums
-        )
-        self.bytes_sent += bucket.pending.bytes
-
-# %% ../../nbs/distributed/methods.ipynb #4ff47892
-_ONLY_GOSSIP = {"topology", "order", "rounds_per_step", "correct_noise", "bucket_cap_mb", "bucket_mb"}
-_ONLY_GOSSIP |= {"compression_rank", "wire_rank"}
-
-
-def _refuse(method: str, options: set[str]) -> None:  # raises UserError
-    "Refuse options that would have no effect."
-    if options:
-        raise UserError(f"{min(options)} is not an option of {method}; omit it, or choose another method.")
-
-
-class DiLoCoDataParallel(GossipDataParallel):
-    "A module that workers train alone for some steps; then an outer optimizer moves what they share."
-
-    engine_class = DiLoCoEngine
-
-    def __init__(
-        self,
-        module: nn.Module,  # on its device, the same on all workers
-        *arguments: Any,  # as for GossipDataParallel
-        sync_every: int = 30,  # steps between two exchanges
-        outer_lr: float = 0.7,  # of the outer optimizer
-        outer_momentum: float = 0.9,  # Nesterov's
-        fragments: int = 1,  # parts of the model that are exchanged one after the other
-        overlap: int = 0,  # steps that an exchange has to arrive
-        compression: str = "fp32",  # fp32, bf16, int8, int4, int2 or topk
-        **options: Any,  # others of GossipDataParallel
-    ) -> None:  # raises UserError on all workers
-        _refuse("local SGD and DiLoCo", options.keys() & _ONLY_GOSSIP)
-        self.outer_options = {"outer_lr": outer_lr, "outer_momentum": outer_momentum}
-        self.outer_options |= {"fragments": fragments, "overlap": overlap}
-        exchange: dict[str, Any] = {"sync_every": sync_every, "compression": compression, "topology": "complete"}
-        super().__init__(
-            module, *arguments, **exchange, order="awc" if overlap else "atc", correct_noise=False, **options
-        )
 
 # %% ../../nbs/distributed/methods.ipynb #3daa3078
 def _orthogonalize(orthogonalize: Callable, matrices: Tensor, epsilon: float) -> None:
