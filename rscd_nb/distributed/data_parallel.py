@@ -28,7 +28,7 @@ from .collectives import consensus_distance
 from .ddp_interface import DDPInterface, take_attributes, torchs_own
 from .engine import GossipEngine
 from .loop_monitor import LoopMonitor, WithoutBatches
-from .options import GossipOptions, check_ddp_arguments, check_module
+from .options import GossipOptions, check_ddp_arguments, check_module, rounds_for
 from .options import default_topology as default_topology
 from .process_group import keep_freed_memory
 from .replicas import shared_buffers, shared_parameters
@@ -48,7 +48,11 @@ def _option(name: str) -> Any:
         "As the argument of this name."
         return getattr(self.engine.options, name)
 
-    return property(get, lambda self, value: setattr(self.engine.options, name, value))
+    def set_to(self: Any, value: Any) -> None:
+        self._unset -= {name}
+        setattr(self.engine.options, name, value)
+
+    return property(get, set_to)
 
 
 def _finish_exchanges(buckets: list[GossipBucket]) -> None:
@@ -70,6 +74,7 @@ class GossipDataParallel(DDPInterface):
     rounds_per_step, between, correct_noise = _option("rounds_per_step"), _option("between"), _option("correct_noise")
     engine_class = GossipEngine
     outer_options: dict[str, Any] = {}  # of DiLoCo
+    _unset: frozenset[str] = frozenset()  # options that the topology decides, or a saved state
 
     def __init__(
         self,
@@ -88,7 +93,7 @@ class GossipDataParallel(DDPInterface):
         workers_per_node: int | None = None,  # of a machine; None: as torchrun says
         sync_every: int = 1,  # steps between two exchanges of a weight
         order: Literal["atc", "awc"] | None = None,  # mix before the forward pass, or the update; None: by `between`
-        rounds_per_step: int = 1,  # exchanges in a step, each with the next peers
+        rounds_per_step: int | None = None,  # gossip rounds; None: half of log2 of the replicas, rounded up
         between: Literal["workers", "machines"] = "workers",  # machines: the workers of each stay equal
         timeout: float = 600,  # seconds; a worker silent for so long is named by an error
         correct_noise: bool = True,  # Adam and clip_grad_norm_ take gradients for as long as their mean over workers
@@ -102,7 +107,7 @@ class GossipDataParallel(DDPInterface):
             workers_per_node=workers_per_node,
             sync_every=sync_every,
             order=order,
-            rounds_per_step=rounds_per_step,
+            rounds_per_step=1 if rounds_per_step is None else rounds_per_step,
             between=between,
             correct_noise=correct_noise,
             **self.outer_options,
@@ -119,6 +124,8 @@ class GossipDataParallel(DDPInterface):
         group: Any = process_group or dist.group.WORLD
         self._wrap(module, Workers(group, device, timeout), options)
         self.device_ids, self.broadcast_buffers = device_ids, broadcast_buffers is not False
+        given = {"rounds_per_step": rounds_per_step, "order": order}
+        self._unset = frozenset(name for name, value in given.items() if value is None)
         self._meet_workers(init_sync, with_buffers=self.broadcast_buffers or forward_sync_buffers is not None)
         if forward_sync_buffers is not None:
             self.broadcast_buffers = forward_sync_buffers
@@ -274,6 +281,7 @@ class GossipDataParallel(DDPInterface):
             check_module(module, self.device, self.process_group, self.device_ids)
             options.check()
             machines = self.engine.arrange(places)
+            options.choose_rounds(self._unset, rounds_for(self.topology))
             alike = {"between": options.between} | vars(options)  # causes before what follows from them
             alike |= {"topology": self.topology.rounds, "workers_per_node": None}
             for name, p in weights.items():
@@ -299,7 +307,7 @@ class GossipDataParallel(DDPInterface):
             self.engine.workers.meet("gossip_state_dict()")
         self.monitor.send_late()
         self.monitor.note_changes(is_training=False)
-        state = self.engine.state_dict()
+        state = self.engine.state_dict() | {"rounds_per_step": self.rounds_per_step, "order": self.order}
         return state | {"gradients": self.monitor.gradients.state_dict(), "loop": self.monitor.state_dict()}
 
     def load_gossip_state_dict(
@@ -309,6 +317,7 @@ class GossipDataParallel(DDPInterface):
         "Go on from a saved state, before or after the model and the optimizer do. All workers load together."
         self.engine.check_state(state)
         self.engine.workers.meet("load_gossip_state_dict()")
+        self.engine.options.choose_rounds(self._unset, state.get("rounds_per_step", 1), state.get("order"))
         self.engine.load_noise(state.get("noise"))
         self.monitor.gradients.load_state_dict(state.get("gradients"))
         weights = dict(self.module.named_parameters())

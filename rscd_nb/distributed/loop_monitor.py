@@ -288,6 +288,8 @@ class LoopMonitor:
     def meet(self, call: str) -> None:
         "Wait for the others at a call. Who has left out the latest steps exchanges as often as they did."
         self.send_late()
+        if self.model.rounds_per_step > 1 and self.gradients.cycle.forward():  # the peers wait inside that step
+            self._exchange_without_update()
         everyone = self._workers.meet(call, [bucket.steps for bucket in self._buckets])
         most = [max(steps) for steps in zip(*everyone)]
         with self._workers.communication():

@@ -6,12 +6,14 @@
 __all__ = ['default_topology']
 
 # %% ../../nbs/distributed/options.ipynb #4920a88a
+import math
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, fields
 from numbers import Integral, Real
 from typing import Any
 
+import numpy as np
 import torch
 import torch.distributed as dist
 from torch import nn
@@ -35,6 +37,23 @@ def default_topology(
         return "complete" if world_size <= 5 else "ring"
     first_round = make_topology("hyper-hypercube", world_size).groups(0)  # its groups are the largest
     return "hyper-hypercube" if len(first_round[0]) <= 5 else "ring"
+
+# %% ../../nbs/distributed/options.ipynb #e6c62c8d
+def default_rounds(
+    replicas: int,  # models that gossip: workers, or machines
+) -> int:
+    "Gossip rounds per step."
+    return max(1, math.ceil(math.log2(replicas) / 2))
+
+# %% ../../nbs/distributed/options.ipynb #ff765229
+def rounds_for(topology: Topology) -> int:
+    "`default_rounds`, or fewer if they average all replicas."
+    most, mixed = default_rounds(topology.world_size), np.eye(topology.world_size)
+    for rounds in range(1, most):
+        mixed = topology.mixing_matrix(rounds - 1) @ mixed
+        if np.allclose(mixed, 1 / topology.world_size):
+            return rounds
+    return most
 
 # %% ../../nbs/distributed/options.ipynb #c35dd9aa
 def default_order(
@@ -83,6 +102,19 @@ class GossipOptions:
     def from_config(cls, cfg: Any) -> "GossipOptions":
         "The options of a run, from its `TrainConfig`."
         return cls(**{f.name: getattr(cfg, OTHER_NAMES.get(f.name, f.name)) for f in fields(cls)})
+
+    def choose_rounds(
+        self,
+        unset: Collection[str],  # of "rounds_per_step" and "order", those that the user has left open
+        rounds: int,  # for the topology, or of a saved state
+        order: str | None = None,  # of a saved state
+    ) -> None:
+        "Set what the user has left open, so that it fits what the user has given."
+        if "rounds_per_step" in unset:
+            self.rounds_per_step = rounds if "order" in unset or self.order == "atc" else 1
+        if "order" in unset:
+            is_kept = order and self.rounds_per_step == 1
+            self.order = order if is_kept else default_order(self.between, self.rounds_per_step)
 
     def check(self) -> None:  # raises UserError
         "Refuse impossible orders of exchanges."
