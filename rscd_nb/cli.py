@@ -265,12 +265,12 @@ def run_command(
     ddp: Annotated[bool, typer.Option("--ddp", help="Keep DDP, as a baseline.")] = False,
     save_mean: Annotated[Optional[Path], typer.Option(parser=expand, metavar="FILE", help="Save the averaged model's state_dict at the end, without frozen weights if they are most of the model.")] = None,
     starts_workers: Annotated[bool, typer.Option("--starts-workers", help="The script spawns its workers with torch.multiprocessing.")] = False,
-    compression: Annotated[Optional[str], typer.Option("--compression", "--wire", metavar="FORMAT", help="fp32, bf16, int8, int4, int2 (default), lowrank or FILE.py:CLASS.")] = None,
+    compression: Annotated[Optional[str], typer.Option("--compression", "--wire", metavar="FORMAT", help="fp32, bf16, int8, int4, int2 (default), lowrank or FILE.py:CLASS. For ddp-machines: fp32, bf16 (default), int8 or int4.")] = None,
     compression_rank: Annotated[Optional[int], typer.Option("--compression-rank", "--wire-rank", metavar="N", help="Rank for lowrank and powersgd.", min=1)] = None,
     topology: Annotated[Optional[str], typer.Option(metavar="NAME", help="Gossip topology, e.g. ring (default: chosen by world size).")] = None,
     order: Annotated[Optional[str], typer.Option(help="Mix before the next forward pass (atc) or update (awc).")] = None,
     sync_every: Annotated[Optional[int], typer.Option(metavar="N", help="Steps between exchanges of each parameter.", min=1)] = None,
-    rounds_per_step: Annotated[Optional[int], typer.Option(metavar="N", help="Gossip rounds per step.", min=1)] = None,
+    rounds_per_step: Annotated[Optional[int], typer.Option(metavar="N", help="Gossip rounds per step (default: half of log2 of the replicas, rounded up).", min=1)] = None,
     uncorrected: Annotated[bool, typer.Option("--uncorrected", help="Never fall back to gradient averaging, and do not rescale Adam's second moment.")] = False,
     timeout: Annotated[Optional[float], typer.Option(metavar="SECONDS", help="Timeout for an unresponsive worker (default: 600).", min=1)] = None,
     machines: Annotated[Optional[str], typer.Option(metavar="N", help="Number of machines, or an elastic range (1:4). Run the same command on each.")] = None,
@@ -287,7 +287,7 @@ def run_command(
 
     rscd run --nproc 4 train.py --lr 0.1
 
-    rscd run --method ddp-machines --machines 2 --meet desk1 train.py
+    rscd run --method ddp-machines --compression int4 --machines 2 --meet desk1 train.py
 
     rscd run --save-mean model.pt -m package.train
     """
@@ -320,7 +320,7 @@ def compare_command(
     arguments: Annotated[Optional[list[str]], typer.Argument(help="Script arguments.")] = None,
     module: Annotated[bool, typer.Option("-m", help="SCRIPT is a module.")] = False,
     duration: Annotated[str, typer.Option("--for", metavar="TIME", help="Time per method, e.g. 90s or 2h. Longer trials also compare quality.")] = "2m",
-    methods: Annotated[Optional[str], typer.Option(metavar="NAMES", help="Comma-separated --method values (default: all that could win).")] = None,
+    methods: Annotated[Optional[str], typer.Option(metavar="NAMES", help="Comma-separated --method values, or ddp-machines-int4 (default: all that could win).")] = None,
     nproc: Annotated[Optional[int], typer.Option(metavar="N", help="Workers per machine (default: one per GPU, or 4).", min=1)] = None,
     machines: Annotated[Optional[str], typer.Option(metavar="N", help="Number of machines. Run the same command on each.")] = None,
     meet: Annotated[Optional[str], typer.Option(metavar="NAME", help="Rendezvous host for --machines. Private networks only.")] = None,
@@ -329,7 +329,7 @@ def compare_command(
 ):
     """Find the best method for a script on these machines.
 
-    Outputs a table, a plot of the loss (the tensor given to backward()) over time, and the command to run. Ctrl-C gives partial results; the same command resumes.
+    Outputs the throughput relative to this machine alone, a table, a plot of the loss (the tensor given to backward()) over time, and the command to run. Ctrl-C gives partial results; the same command resumes.
 
     Examples:
 
@@ -694,6 +694,7 @@ def environment():
 
     import torch
 
+    from rscd_nb.distributed.devices import nccl_version
     from rscd_nb.jobs.netlab import obstacle
     from rscd_nb.jobs.slurmlab import missing_daemons
 
@@ -703,6 +704,7 @@ def environment():
         "python": f"{platform.python_version()} on {platform.platform()}",
         "CPUs": f"{cores()}" + (f" of {os.cpu_count()} (limited by affinity or a CPU quota)" if cores() < os.cpu_count() else ""),
         "GPUs": ", ".join(gpus) or "none: training runs on the CPU",
+        "NCCL": nccl_version() or "missing",
         "DALI": _dali() or "missing: images are decoded with torchvision (install with: pip install -e '.[dali-cuda110]')",
         "network emulation": obstacle() or "ready",
         "Slurm": "sbatch found" if shutil.which("sbatch") else "no sbatch: --slurm needs a cluster's login node",

@@ -8,7 +8,7 @@ from unittest.mock import patch
 from loguru import logger
 
 from rscd_nb.core import UserError
-from rscd_nb.launcher.attempt import NodeState
+from rscd_nb.launcher.attempt import NodeState, place_of
 from rscd_nb.launcher.clock import CLOCK
 from rscd_nb.launcher.connection import Connection, arrive, listen
 from rscd_nb.launcher.job_spec import JobSpec
@@ -93,6 +93,24 @@ class Rendezvous(unittest.TestCase):
         node = self.connect("desk2", alike={"--lr": "2"})
         self.assertIn("--lr is not set on desk1 and 2 on desk2", receive(node, "differs"))
         self.assertEqual(self.registry.clients, {})
+
+    def test_tells_all_machines_why_nccl_would_fail(self):
+        self.serve("2")
+        self.registry.spec.gpus, self.registry.spec.nccl = 1, "2.30.7"
+        node = self.connect("desk2", gpus=1, nccl="2.29.3")
+        conflict = self.server.begin().nccl_conflict
+        self.assertIn("NCCL is 2.30.7 on desk1 and 2.29.3 on desk2", conflict)
+        self.assertEqual(place_of(receive(node, "begin"), self.registry.spec, "desk1").nccl_conflict, conflict)
+
+    def test_advice_for_wsl2(self):
+        self.serve("1:2")
+        self.registry.spec.wsl = "nat"
+        with patch.object(self.server, "_listen", lambda _: CLOCK.advance(15)):
+            self.server.begin()
+        self.assertIn("if no machine connects: desk1 runs in WSL2 behind NAT", "".join(self.said))
+        self.connect("desk2", wsl="mirrored")
+        self.registry.network.found[0, 1] = {"fault": "connection"}
+        self.assertRegex(self.registry.choose()[1], "desk1 does not reach desk2 .* Hyper-V firewall")
 
     def test_waits_15_seconds_for_more_machines(self):
         self.serve("1:2")

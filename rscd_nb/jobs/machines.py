@@ -20,7 +20,7 @@ from ..distributed.transport import check_unlike
 from .launch import run_id
 from ..launcher import connection, job_spec
 from ..launcher.agent import environment_with
-from ..launcher.job_spec import JobSpec, fewest_and_most, listed, versions
+from ..launcher.job_spec import JobSpec, fewest_and_most, listed, nccl_conflict, versions
 
 # %% ../../nbs/jobs/machines.ipynb #5d3b9603
 def spec_of_training(
@@ -58,6 +58,9 @@ def check_training_together(
     from rscd_nb.training.train import check_training
 
     t, sizes = cfg.train, tuple(one.workers for one in errands)
+    shares_gpus = all(one.gpus for one in errands) and any(one.workers > one.gpus for one in errands)  # over gloo
+    if t.device != "cpu" and not shares_gpus and (conflict := nccl_conflict(errands)):
+        raise UserError(conflict)
     may_differ = t.between == "machines" or t.strategy == "allreduce"
     if len(set(sizes)) > 1 and not may_differ:
         raise UserError(

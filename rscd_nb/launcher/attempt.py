@@ -63,7 +63,7 @@ def place_of(told: dict[str, Any], spec: JobSpec, host: str) -> Cluster:
     names, workers = tuple(told["names"]), tuple(told["workers"])
     least, most = fewest_and_most(spec.machines)
     place = Cluster(len(names), told["node"], spec.name, host, told["port"], told["job"], names, own_folders=True)
-    return replace(place, workers=workers, varies=least < most)
+    return replace(place, workers=workers, varies=least < most, nccl_conflict=told.get("nccl", ""))
 
 
 def mistake_in(own: Outcome) -> str:

@@ -129,6 +129,7 @@ class Cluster:
     workers: tuple[int, ...] = ()  # on each node; empty: as many on all
     varies: bool = False  # whether nodes come and go while a run goes on
     ready: Callable[[], None] | None = field(default=None, compare=False)  # waits until all nodes can start workers
+    nccl_conflict: str = ""  # why the nodes cannot communicate over NCCL; empty: no reason is known
 
     @classmethod
     def from_slurm(cls) -> "Cluster":  # raises UserError

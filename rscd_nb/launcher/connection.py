@@ -206,5 +206,8 @@ def arrive(
             say(str(e))
         except OSError as e:
             why = e.strerror or "it does not answer"
-            say(f"{place} ({where}) does not answer yet ({why}); check that it is on, and check its firewall")
+            say(
+                f"{place} ({where}) does not answer yet ({why}); check that it is on, and check its firewall "
+                "or, if it runs WSL2, its networking mode"
+            )
         time.sleep(0.5)

@@ -19,9 +19,11 @@ from pathlib import Path
 from typing import Any
 
 from ..core import UserError
+from ..distributed.devices import gpu_count, nccl_version
 from ..distributed.topology import make_topology
 from ..distributed.transport import check_unlike
 from .connection import place_name
+from .wsl import wsl_networking
 
 # %% ../../nbs/launcher/job_spec.ipynb #5a953697
 def _this_machine() -> str:
@@ -44,6 +46,9 @@ class JobSpec:
     words: list[list[str]] = field(default_factory=list)  # of a script's command, see `_words_of`
     where: str = field(default_factory=_this_machine)  # two may have one name
     process: int = field(default_factory=os.getpid)  # its launcher
+    gpus: int = field(default_factory=gpu_count)
+    nccl: str | None = field(default_factory=nccl_version)  # None: this build of torch has none
+    wsl: str = field(default_factory=wsl_networking)
 
 
 def difference(
@@ -135,6 +140,24 @@ def fewest_and_most(
 def listed(names: Sequence[str]) -> str:
     "Names in a sentence."
     return " and ".join([", ".join(names[:-1]), names[-1]] if len(names) > 1 else names)
+
+# %% ../../nbs/launcher/job_spec.ipynb #3ccd7db5
+def nccl_conflict(
+    specs: Sequence[JobSpec],  # of the machines
+) -> str:  # empty if there is none, or no machine has a GPU
+    "Why these machines cannot communicate over NCCL, and what to do."
+    with_gpu, without = ([one.name for one in specs if bool(one.gpus) == has] for has in (True, False))
+    if not with_gpu:
+        return ""
+    if without:
+        return (
+            f"torch sees a GPU on {listed(with_gpu)} but none on {listed(without)}, and NCCL needs one on every "
+            "machine; check the driver there with nvidia-smi, or set CUDA_VISIBLE_DEVICES= to train on CPUs."
+        )
+    if len({one.nccl for one in specs}) > 1:
+        found = listed([f"{one.nccl or 'missing'} on {one.name}" for one in specs])
+        return f"NCCL is {found}, and must have the same version; install the same build of torch on all machines."
+    return ""
 
 # %% ../../nbs/launcher/job_spec.ipynb #49683242
 def versions() -> dict[str, str]:

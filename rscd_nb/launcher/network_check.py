@@ -17,6 +17,7 @@ from itertools import permutations
 
 from .cluster import interface_addresses
 from .connection import listen
+from .wsl import wsl_advice
 
 # %% ../../nbs/launcher/network_check.ipynb #cbbec1a9
 _FIRST, _MOST = 100_000, 6_400_000  # bytes of a message
@@ -99,6 +100,7 @@ class NetworkCheck:
     places: dict[int, tuple[str, int]] = field(default_factory=dict)  # addresses and ports of their `Listener`s
     asked: dict[tuple[int, int], tuple[float, str]] = field(default_factory=dict)  # from, to: when, by which address
     found: dict[tuple[int, int], dict] = field(default_factory=dict)  # likewise, see `try_connection`
+    wsl: dict[int, str] = field(default_factory=dict)  # see `wsl_networking`
 
     def ask(
         self,
@@ -130,6 +132,8 @@ class NetworkCheck:
             if not kind:
                 continue
             (sender, receiver), (_, address) = (self.names[k] for k in pair), self.asked[pair]
+            if kind == "connection" and (mode := self.wsl.get(pair[1])):
+                return f"{sender} does not reach {receiver} at {address}: {wsl_advice(receiver, mode)}"
             if kind == "connection":
                 return (
                     f"{sender} does not reach {receiver} at {address}, but all workers connect to each other, "
@@ -157,8 +161,8 @@ class NetworkCheck:
         gossip, ddp = (bytes_each * 1e6 / rate for bytes_each in (0.25, 4))
         return (
             f"the link from {sender} to {receiver} has {8e-6 * rate:,.0f} Mbit/s and a round-trip time of "
-            f"{_in_words(delay)}: a million parameters take {_in_words(gossip)} per step with gossip "
-            f"and {_in_words(ddp)} with All-Reduce"
+            f"{_in_words(delay)}: a million parameters take {_in_words(gossip)} per gossip round "
+            f"and {_in_words(ddp)} per All-Reduce"
         )
 
 

@@ -14,7 +14,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+import torch
+
 from ..core import read_json
+from ..distributed.devices import StepTimer, gpu_in_use
 
 # %% ../../nbs/launcher/progress.ipynb #0ddb3fbf
 _INTERVAL = 0.5  # seconds between two notes
@@ -31,7 +34,8 @@ class Pace:
         folder, rank = os.environ.get("RSCD_PACE"), os.environ.get("RANK", "0")
         self._file = Path(folder, f"{rank}.json") if folder else None
         self._steps, self._saves, self._taken = steps, saves, 0
-        self._noted: tuple[int, float, float] | None = None  # steps, and time on the clock and on a processor
+        self._timer = StepTimer()
+        self._noted: tuple[int, float, float] | None = None  # finished steps, and time on the clock and on a processor
 
     @property
     def taken(self) -> int:
@@ -43,23 +47,27 @@ class Pace:
         step: int,  # of the checkpoint
     ) -> None:
         "Begin to count where an earlier attempt has ended."
-        self._taken, self._noted = step, None
+        self._taken, self._timer, self._noted = step, StepTimer(), None
 
     def step(
         self,
         on_gpu: bool = False,  # whether this worker computes there
+        device: torch.device | None = None,  # where it does; None: the current one
     ) -> None:
         "One step has been taken."
         self._taken += 1
-        now, own = time.monotonic(), time.thread_time()
-        before, then, busy = self._noted = self._noted or (self._taken, now, own)  # the first step is no measure
-        if self._file is None or now < then + _INTERVAL:
+        if self._file is None:
             return
-        taken = self._taken - before
-        note = {"step": self._taken, "steps": self._steps, "seconds": (now - then) / taken}
+        self._timer.mark(device or (gpu_in_use() if on_gpu else None))
+        ends, now, own = self._timer.times(), time.monotonic(), time.thread_time()
+        before, then, busy = self._noted = self._noted or (1, now, own)  # the first step is no measure
+        if now < then + _INTERVAL or len(ends) <= before:
+            return
+        taken, queued = len(ends) - before, len(self._timer) - len(ends)
+        note = {"step": self._taken - queued, "steps": self._steps, "seconds": (ends[-1] - ends[before - 1]) / taken}
         note["computes"] = None if on_gpu else (own - busy) / taken
         note["saves"] = self._saves or signal.getsignal(signal.SIGTERM) != signal.SIG_DFL
-        self._noted = self._taken, now, own
+        self._noted = len(ends), now, own
         with suppress(OSError):  # nothing but a line for the user is lost
             new = self._file.with_suffix(f".{os.getpid()}")  # workers that a script spawns may all be rank 0 here
             new.write_text(json.dumps(note))

@@ -22,10 +22,11 @@ from .attempt import NodeState, conclude, mistake_in, place_of
 from .clock import CLOCK
 from .cluster import Cluster, interface_addresses
 from .connection import Connection, free_ports, place_name
-from .job_spec import JobSpec, difference, fewest_and_most, listed, refusal
+from .job_spec import JobSpec, difference, fewest_and_most, listed, nccl_conflict, refusal
 from .network_check import Listener, NetworkCheck, address_for_workers, try_connection
 from .outcome import Deaths, How, Outcome
 from .status_line import pace_in_words
+from .wsl import wsl_advice
 
 # %% ../../nbs/launcher/server.ipynb #6fd30c38
 Check = Callable[[Sequence[JobSpec]], None]  # refuses machines that cannot do something together, by a UserError
@@ -48,7 +49,7 @@ class NodeRegistry:
         self.least, self.most = fewest_and_most(spec.machines)
         self.clients: dict[Connection, JobSpec] = {}  # in the order in which they came
         self.came = CLOCK.now()  # when the last one did
-        self.network = NetworkCheck({0: spec.name})
+        self.network = NetworkCheck({0: spec.name}, wsl={0: spec.wsl})
         self._numbers: dict[Connection, int] = {}  # in the network check
         self._next_number = itertools.count(1)
         self._trials = Listener(listener.getsockname()[0])
@@ -85,6 +86,7 @@ class NodeRegistry:
             client.name += f" (process {client.process})" if is_second else f" ({connection.there})"
         self._numbers[connection] = number = next(self._next_number)
         self.network.names[number], self.network.places[number] = client.name, (address, port)
+        self.network.wsl[number] = client.wsl
         self.clients[connection], self.came = client, CLOCK.now()
         for other in (None, *self.clients):
             if other is not connection:
@@ -199,7 +201,7 @@ class RendezvousServer:
             raise
         specs = [registry.spec, *(registry.clients[member] for member in members)]
         facts = {"names": [one.name for one in specs], "workers": [one.workers for one in specs]}
-        told = facts | {"job": os.urandom(4).hex(), "port": free_ports(1)[0]}
+        told = facts | {"job": os.urandom(4).hex(), "port": free_ports(1)[0], "nccl": nccl_conflict(specs)}
         if speed := registry.network.slowest(registry.numbers(members)):
             registry.say(speed)
         registry.say(f"starting on {listed(facts['names'])}")
@@ -220,6 +222,8 @@ class RendezvousServer:
             if registry.least == registry.most
             else f"{registry.least} to {registry.most} machines"
         )
+        if self.quiet and not registry.clients and registry.spec.wsl:  # a client that is kept out cannot know why
+            logger.info(f"if no machine connects: {wsl_advice(registry.spec.name, registry.spec.wsl)}")
         while True:
             here = len(registry.clients) + 1
             left = registry.came + self.quiet - CLOCK.now()

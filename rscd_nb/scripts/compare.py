@@ -10,7 +10,7 @@ import json
 import re
 import shlex
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from functools import cached_property, partial
@@ -23,8 +23,9 @@ import torch
 from loguru import logger
 
 from ..core import Stopped, UserError, check_folder, write_atomic
-from ..distributed.methods import METHODS, POWERSGD_RANK, find_method, powersgd_bytes, ring_factor
+from ..distributed.methods import METHODS, POWERSGD_RANK, powersgd_bytes, ring_factor
 from ..launcher.agent import environment_with
+from ..launcher.cluster import Cluster
 from ..launcher.job_spec import JobSpec, fewest_and_most, spec_of_script
 from ..launcher.outcome import Interrupted, RunFailed
 from ..launcher.rendezvous import together
@@ -33,8 +34,8 @@ from .file_guard import FileGuard
 from .recorder import WARM_UP
 from .rollback import NotRestored
 from .run import check_script, measure_script, plan_for, workers_here
-from .verdict import Trial, advice, choose, draw_trials, table_of
-from .worker import Plan
+from .verdict import CANDIDATES, Baseline, Trial, advice, choose, draw_trials, table_of
+from .worker import Plan, option_name
 
 # %% ../../nbs/scripts/compare.ipynb #b9ec380e
 _TOO_SHORT = f"the script took fewer than {WARM_UP + 3} steps; if it resumes a finished run, start it from scratch."
@@ -63,7 +64,7 @@ def _without_pauses(
 
 def _trial_of(method: str, notes: Sequence[dict[str, Any]]) -> Trial:  # raises UserError
     "What all workers have noted, in one. The warm-up counts as usual steps: a long training would not feel it."
-    steps = min(len(note["losses"]) for note in notes)
+    steps = min((len(note["losses"]) for note in notes), default=0)
     if steps < WARM_UP + 2:
         raise UserError(_TOO_SHORT)
     losses = np.mean([note["losses"][:steps] for note in notes], axis=0)
@@ -74,7 +75,13 @@ def _trial_of(method: str, notes: Sequence[dict[str, Any]]) -> Trial:  # raises 
     seconds = _without_pauses(np.diff(notes[0]["times"][WARM_UP:steps]), notes[0]["period"])
     times = np.cumsum([*[seconds.mean()] * (WARM_UP + 1), *seconds])
     sent, has_one_model = max(note["bytes"] for note in notes), all(note["averaged"] for note in notes)
-    return Trial(method, times.tolist(), losses.tolist(), sent, has_one_model, notes[0]["is_whole"])
+    trial = Trial(method, times.tolist(), losses.tolist(), sent, has_one_model, notes[0]["is_whole"])
+    return replace(trial, fallback=notes[0].get("fallback", ""), **_size_of_step(notes))
+
+
+def _size_of_step(notes: Sequence[dict[str, Any]]) -> dict[str, Any]:
+    "Inputs and batches of a step, on all workers."
+    return {fact: sum(note.get(fact, 0) for note in notes) for fact in ("inputs", "batches")}
 
 # %% ../../nbs/scripts/compare.ipynb #289c18c1
 @dataclass
@@ -113,14 +120,14 @@ class Probe:
         if not exact:
             return ""
         best, bound = min(exact, key=lambda trial: trial.seconds), self.fastest_step(method)
-        needed = SOONER if METHODS[method].wrapper else 1
+        needed = SOONER if METHODS[CANDIDATES[method].method].wrapper else 1
         if 0.9 * bound * needed <= best.seconds:  # the probe may have been slow by a tenth
             return ""
         why = f"a step would take at least {bound:.3g} s, against {best.seconds:.3g} s with {best.label}"
         return why + f", a speedup below {SOONER}x" * (bound < best.seconds)
 
 # %% ../../nbs/scripts/compare.ipynb #d5bb4ffe
-_PROBE_SECONDS = 5.0
+_PROBE_SECONDS, _BASELINE_SECONDS = 5.0, 30.0  # at most
 
 
 def _say(line: str) -> None:
@@ -140,6 +147,7 @@ class Comparison:
     methods: Sequence[str] = ()  # none: all that can win
     trials: list[Trial] = field(default_factory=list)
     remarks: list[str] = field(default_factory=list)  # on methods without a trial
+    baseline: Baseline | None = None
 
     def run(self, anew: bool = False) -> None:  # raises UserError, RunFailed; Stopped after Ctrl-C
         "Probe, try each method, and tell the answer."
@@ -148,12 +156,13 @@ class Comparison:
         _say(self._guard.limits(on_machines=bool(self.machines)))
         probe, known = self._probe(anew)
         try:
-            for method in dict.fromkeys(self.methods or METHODS):
+            self._measure_baseline(probe)
+            for method in dict.fromkeys(self.methods or CANDIDATES):
                 if method in known:
-                    _say(f"{METHODS[method].label} was measured earlier; --anew measures it again.")
+                    _say(f"{CANDIDATES[method].label} was measured earlier; --anew measures it again.")
                     self.trials.append(known[method])
                 elif not self.methods and (why := probe.why_not(method, self.trials)):
-                    self.remarks.append(f"{METHODS[method].label} was skipped: {why}.")
+                    self.remarks.append(f"{CANDIDATES[method].label} was skipped: {why}.")
                 elif trial := self._try(method):
                     self.trials.append(trial)
                     known[method] = trial
@@ -168,14 +177,15 @@ class Comparison:
     def _check(self) -> None:  # raises UserError
         check_script(self.script)
         for method in self.methods:
-            find_method(method)
+            if method not in CANDIDATES:
+                raise UserError(f"there is no method {method!r}; choose among {', '.join(sorted(CANDIDATES))}.")
         if self.machines and len(set(fewest_and_most(self.machines))) > 1:
             raise UserError(f"--machines {self.machines}: all methods need the same machines; give one number.")
         if not self.machines and (self.nproc or workers_here()) == 1:
             raise UserError("comparing needs at least two workers; give --nproc 2, or --machines 2 --meet NAME.")
         check_folder(self.out, "--out")
         written = [self.out / "loss.png", self.out / "trials.json"]
-        written += [self.out / name / "output.log" for name in ("probe", *METHODS)]
+        written += [self.out / name / "output.log" for name in ("probe", "alone", *CANDIDATES)]
         if (taken := list(filter(Path.exists, written))) and not (self.out / "probe/earlier.json").exists():
             raise UserError(f"{taken[0]} is not from rscd compare and would be overwritten; choose another --out.")
         for journal in self.out.glob("*/journal"):  # of version 0.2, if it was killed
@@ -197,15 +207,18 @@ class Comparison:
         }
         return spec_of_script(self.script, self.machines or "1", self.nproc or workers_here(), options)
 
-    def _measure(self, plan: Plan, folder: Path, seconds: float) -> list[dict[str, Any]]:  # notes of all workers
-        "Run the script for a while."
+    def _on_all_machines(self, run: Callable[[Cluster | None], Any], folder: Path) -> Any:  # what `run` returns
+        "Do a trial together, and undo what it does to the user's files."
         folder.mkdir(parents=True, exist_ok=True)
         (folder / "output.log").write_text("")
-        plan = replace(plan, trial=str(folder.absolute()), seconds=seconds)
-        spec = replace(self._spec, alike=self._spec.alike | {"the method": plan.name})
+        spec = replace(self._spec, alike=self._spec.alike | {"the trial": folder.name})
         with self._guard.trial(folder) as variables, environment_with(**variables):
-            run = partial(measure_script, self.script, spec.workers, plan)
-            notes = together(run, self.machines, self.meet, lambda: spec)
+            return together(run, self.machines, self.meet, lambda: spec)
+
+    def _measure(self, plan: Plan, folder: Path, seconds: float) -> list[dict[str, Any]]:  # notes of all workers
+        "Run the script for a while."
+        plan = replace(plan, trial=str(folder.absolute()), seconds=seconds)
+        notes = self._on_all_machines(partial(measure_script, self.script, self._spec.workers, plan), folder)
         if not notes or "everyone" not in notes[0]:
             raise UserError("the script wrapped no model in DistributedDataParallel, so there is nothing to compare.")
         if notes[0]["own"] and plan.name != "gossip":
@@ -231,15 +244,36 @@ class Comparison:
         if earlier and not _is_as_before(probe, earlier):
             _say("the model, the link or the number of workers has changed, so all methods are measured again.")
             earlier = {}
-        return probe, {trial["method"]: Trial(**trial) for trial in earlier.get("trials", ())}
+        size = _size_of_step(notes)  # for trials that were saved without it
+        return probe, {trial["method"]: Trial(**size | trial) for trial in earlier.get("trials", ())}
+
+    def _measure_baseline(self, probe: Probe) -> None:
+        "Time the script on each machine alone, or with one worker if there is one machine."
+        folder, seconds = self.out / "alone", min(self.seconds, _BASELINE_SECONDS)
+        plan = Plan("", method="ddp", trial=str(folder.absolute()), seconds=seconds, is_alone=True)
+        baseline = Baseline(Trial("ddp"), probe.machines, probe.workers)
+
+        def alone(_: Cluster | None) -> None:
+            try:
+                notes = measure_script(self.script, self._spec.workers if self.machines else 1, plan)
+                trial = _trial_of("ddp", next((note["everyone"] for note in notes if "everyone" in note), []))
+                self.baseline = replace(baseline, trial=trial)
+            except Interrupted:
+                raise
+            except (UserError, RunFailed) as e:  # the other machines go on
+                self.remarks.append(f"throughput is unknown, because {baseline.label} failed: {e}")
+
+        _say(f"baseline: {baseline.label}, for {seconds:g} s or until the script ends")
+        with logger.contextualize(is_repeated=True):
+            self._on_all_machines(alone, folder)
 
     def _try(self, method: str) -> Trial | None:  # None: it failed
-        label = METHODS[method].label
-        planned = list(dict.fromkeys(self.methods or METHODS))
+        name, label, options = CANDIDATES[method]
+        planned = list(dict.fromkeys(self.methods or CANDIDATES))
         place = f"method {planned.index(method) + 1} of {len(planned)}"
         _say(f"{place}: {label}, for {self.seconds:g} s or until the script ends")
         try:
-            plan = plan_for(method, {}, on_machines=bool(self.machines))
+            plan = plan_for(name, options, on_machines=bool(self.machines))
             with logger.contextualize(is_repeated=True):  # machines meet as they did for the probe
                 return _trial_of(method, self._measure(plan, self.out / method, self.seconds))
         except (Interrupted, Stopped, NotRestored):
@@ -267,7 +301,9 @@ class Comparison:
     def _tell(self, probe: Probe) -> None:
         "Print table and answer."
         if self.trials:
-            print(f"\n{table_of(self.trials, probe.computing, has_cable=probe.machines > 1)}\n")
+            print(f"\n{table_of(self.trials, probe.computing, probe.machines > 1, self.baseline)}\n")
+            if self.baseline:
+                _say(self.baseline.sentence(choose(self.trials)[0]))
         for remark in self.remarks:
             _say(remark)
         if not self.trials:
@@ -276,9 +312,9 @@ class Comparison:
         _say(f"the loss curves are in {self.out / 'loss.png'}")
         for line in advice(self.trials):
             _say(line)
-        best, _ = choose(self.trials)
-        options = {"--method": best.method, "--nproc": self.nproc, "--machines": self.machines, "--meet": self.meet}
-        words = [word for option, value in options.items() if value for word in (option, str(value))]
+        best = CANDIDATES[choose(self.trials)[0].method]
+        options = dict(method=best.method, **best.options, nproc=self.nproc, machines=self.machines, meet=self.meet)
+        words = [word for key, value in options.items() if value for word in (option_name(key), str(value))]
         print("\n    " + shlex.join(["rscd", "run", *words, *self.script]), flush=True)
 
 

@@ -5,31 +5,78 @@
 # %% auto #0
 __all__ = []
 
-# %% ../../nbs/scripts/recorder.ipynb #5c106039
+# %% ../../nbs/scripts/recorder.ipynb #cc140cde
 import os
 import random
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from contextlib import suppress
 from pathlib import Path
 from statistics import median
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 import torch.distributed as dist
-from torch import Tensor
+from torch import Tensor, nn
+from torch.nn.modules.module import register_module_forward_pre_hook
+from torch.utils.hooks import RemovableHandle
 from tqdm import tqdm
 
 from ..core import read_json
+from ..distributed.devices import StepTimer
 from ..distributed.transport import backend_for, swap
 from ..distributed.workers import Workers
 from .file_changes import guard_this_process, mark_training_start
 from ..torch_patches import wrap_losses
 
-# %% ../../nbs/scripts/recorder.ipynb #cc140cde
+# %% ../../nbs/scripts/recorder.ipynb #2a282a73
+def _elements_in(given: Any) -> int:
+    "Elements of a tensor, or of all tensors in nested containers."
+    if isinstance(given, Mapping):
+        given = list(given.values())
+    if isinstance(given, (list, tuple)):
+        return sum(map(_elements_in, given))
+    return given.numel() if isinstance(given, Tensor) else 0
+
+
+class InputCounter:
+    "A forward pre-hook that counts the elements of the first argument with tensors, in passes with gradients."
+
+    def __init__(self) -> None:
+        self.elements = 0
+
+    def __call__(self, module: nn.Module, args: tuple, kwargs: dict[str, Any]) -> None:
+        if not torch.compiler.is_compiling() and torch.is_grad_enabled():
+            self.elements += next(filter(None, map(_elements_in, (*args, *kwargs.values()))), 0)
+
+    def find_model(self) -> RemovableHandle:  # ends the search
+        "Attach to the next trainable module that is called with gradients, and count from its second call."
+
+        def attach(module: nn.Module, args: tuple) -> None:
+            if torch.compiler.is_compiling() or not torch.is_grad_enabled():
+                return
+            if any(p.requires_grad for p in module.parameters()):
+                search.remove()
+                with suppress(RuntimeError):  # TorchScript modules take no hooks
+                    module.register_forward_pre_hook(self, with_kwargs=True)
+
+        search = register_module_forward_pre_hook(attach)
+        return search
+
+# %% ../../nbs/scripts/recorder.ipynb #a895df13
 WARM_UP = 3  # steps that connect, allocate and compile
 _FEWEST = WARM_UP + 5  # steps of a trial
+
+
+class _Pass(NamedTuple):
+    "What is known when a backward pass begins."
+
+    step: int  # optimizer steps before it
+    loss: Tensor
+    elements: int  # of all inputs so far
+    waited: float  # seconds so far that a long training would pay only once
 
 
 class TrialRecorder:
@@ -45,7 +92,10 @@ class TrialRecorder:
         self.seconds, self.folder, self._steps, self._finish = seconds, folder, steps, finish
         self.device: torch.device | None = None  # of the model, once there is one
         self.is_cut_short = False
-        self._passes: list[tuple[int, float, Tensor]] = []  # steps before each, its time, and its loss
+        self._passes: list[_Pass] = []
+        self._timer, self._inputs = StepTimer(), InputCounter()
+        self._times: list[float] = []  # of the passes that the device has reached
+        self._search: RemovableHandle | None = None  # for the model
         self._next_question = _FEWEST  # in backward passes
         self._longest = 0.0  # seconds between two passes: to compile an exchange is not to use up a trial
         self._scaled: tuple[int, Tensor] | None = None  # id of a scaled loss, and the loss itself
@@ -69,9 +119,15 @@ class TrialRecorder:
         return tqdm(total=self.seconds, file=terminal, disable=not is_shown, leave=False, bar_format=layout)
 
     def _record_and_backward(self, backward: Callable, loss: Tensor, *args: Any, **kwargs: Any) -> None:
+        if self.device is None and os.environ.get("WORLD_SIZE") == "1":  # the model may stay unwrapped
+            self.device = loss.device
         if self.device is not None:
             self._record(loss)
         backward(loss, *args, **kwargs)
+        if len(self._passes) == 1:  # not earlier: a script may try its model, or a copy, before it trains
+            self._search = self._inputs.find_model()
+        elif self._search:
+            self._search.remove()
 
     def _remember_and_scale(self, scale: Callable, scaler: Any, outputs: Any) -> Any:
         scaled = scale(scaler, outputs)
@@ -83,15 +139,23 @@ class TrialRecorder:
             loss, self._scaled = self._scaled[1], None
         if not self._passes:
             mark_training_start()
-        now = time.perf_counter() - Workers.seconds_in_vain  # which a training pays once
-        self._passes.append((self._steps(), now, loss.detach().float().mean()))
-        if len(self._passes) > WARM_UP:
-            if len(self._passes) > WARM_UP + 1:
-                self._longest = max(self._longest, now - self._passes[-2][1])
-            elapsed = now - self._passes[WARM_UP][1] - self._longest
-            self._bar.update(min(elapsed, self.seconds) - self._bar.n)
-            if len(self._passes) == self._next_question:
-                self._ask_rank_0(elapsed)
+        self._timer.mark(self.device)
+        mean = loss.detach().float().mean()
+        self._passes.append(_Pass(self._steps(), mean, self._inputs.elements, Workers.seconds_in_vain))
+        is_asking = len(self._passes) == self._next_question
+        elapsed = self._elapsed(wait=is_asking)
+        self._bar.update(min(elapsed, self.seconds) - self._bar.n)
+        if is_asking:
+            self._ask_rank_0(elapsed)
+
+    def _elapsed(self, wait: bool) -> float:
+        "Seconds from the warm-up to the latest pass that the device has reached, without the longest pass."
+        times = self._times
+        for reached in self._timer.times(wait)[len(times) :]:
+            times.append(reached - self._passes[len(times)].waited)
+            if len(times) > WARM_UP + 1:
+                self._longest = max(self._longest, times[-1] - times[-2])
+        return times[-1] - times[WARM_UP] - self._longest if len(times) > WARM_UP else 0.0
 
     def _ask_rank_0(self, elapsed: float) -> None:
         "Hear after how many more passes to ask again; after none, end."
@@ -99,7 +163,9 @@ class TrialRecorder:
         more = min(3 * done, round(done * (self.seconds / elapsed - 1))) if elapsed < 0.97 * self.seconds else 0
         if 0 < self._steps() < _FEWEST - 1 or (not self._steps() and done < 128):  # gradients are accumulated
             more = max(more, done)
-        dist.broadcast(answer := torch.tensor(more, device=self.device), 0)
+        answer = torch.tensor(more, device=self.device)
+        if dist.is_initialized():
+            dist.broadcast(answer, 0)
         self._next_question += int(answer)
         if not answer:
             self.is_cut_short = True
@@ -107,20 +173,21 @@ class TrialRecorder:
             sys.exit()
 
     def curve(self) -> dict[str, Any]:
-        "For each step the time of its first backward pass, and the sum of its losses."
+        "For each step the time of its first backward pass, and the sum of its losses; the mean size of a step."
         self._bar.close()
-        times, losses, before = [], [], None
-        for step, when, loss in self._passes[: len(self._passes) - self.is_cut_short]:
-            if step != before or not self._steps():  # without an optimizer each pass is a step
-                times.append(when)
+        self._elapsed(wait=True)
+        firsts, losses, before = [], [], None
+        for number, one in enumerate(self._passes[: len(self._passes) - self.is_cut_short]):
+            if one.step != before or not self._steps():  # without an optimizer each pass is a step
+                firsts.append(number)
                 losses.append(0.0)
-            losses[-1] += float(loss)
-            before = step
-        return {
-            "times": times[:-1],
-            "losses": losses[:-1],
-            "is_whole": not self.is_cut_short,
-        }  # the last may be partial
+            losses[-1] += float(one.loss)
+            before = one.step
+        note = {"times": [self._times[k] for k in firsts[:-1]], "losses": losses[:-1]}  # the last may be partial
+        if len(timed := firsts[WARM_UP:-1]) > 1:
+            elements = self._passes[timed[-1]].elements - self._passes[timed[0]].elements
+            note |= {"inputs": elements / (len(timed) - 1), "batches": (timed[-1] - timed[0]) / (len(timed) - 1)}
+        return note | {"is_whole": not self.is_cut_short}
 
 # %% ../../nbs/scripts/recorder.ipynb #ebcb9505
 def measure_line(device: torch.device) -> dict[str, float]:  # "delay": seconds, one way; "rate": bytes a second

@@ -14,7 +14,6 @@ import tempfile
 from collections.abc import Sequence
 from contextlib import nullcontext
 from dataclasses import replace
-from importlib import import_module
 from importlib.machinery import PathFinder
 from pathlib import Path
 from statistics import fmean
@@ -23,6 +22,7 @@ from typing import Any
 from loguru import logger
 
 from ..core import UserError, check_folder, is_own
+from ..distributed.devices import gpu_count
 from ..distributed.methods import METHODS, find_method
 from ..distributed.process_group import CLOSED
 from ..launcher.agent import environment_with, error_in, how_it_ended, run_agent, threads_each
@@ -80,7 +80,7 @@ def summary(
     has_own = any(note.get("own") for note in trained)
     name = trained[0].get("method", plan.name)
     averaged = METHODS[name].wrapper and all(note.get("averaged") for note in trained)
-    how = "gradients averaged by All-Reduce" if averaged else METHODS[name].label
+    how = METHODS[name].label + (f" fell back to {trained[0]['fallback']}" if averaged else "")
     other = "rscd compare tries the other methods."
     if has_own:
         other = "The script calls parallelize or GossipDataParallel itself, so the options in the script apply."
@@ -115,7 +115,7 @@ def _notes_in(folder: str) -> list[dict[str, Any]]:
 # %% ../../nbs/scripts/run.ipynb #a357fbcd
 def workers_here() -> int:
     "As many as there are GPUs, or 4 on the CPU."
-    return import_module("torch").cuda.device_count() or 4
+    return gpu_count() or 4
 
 # %% ../../nbs/scripts/run.ipynb #894f8fc1
 def plan_for(
@@ -145,7 +145,7 @@ def measure_script(
 ) -> list[dict[str, Any]]:  # what each worker here has noted; raises UserError or RunFailed
     "Run a script made for DistributedDataParallel."
     with tempfile.TemporaryDirectory(prefix="rscd-") as notes:
-        plan = replace(plan, notes=notes)
+        plan = replace(plan, notes=notes, nccl_conflict=cluster.nccl_conflict if cluster else "")
         in_order = os.environ.get("NCCL_LAUNCH_ORDER_IMPLICIT", "1")  # NCCL reads it once, at its first kernel
         with environment_with(OMP_NUM_THREADS=str(threads_each(nproc)), NCCL_LAUNCH_ORDER_IMPLICIT=in_order):
             try:

@@ -50,6 +50,11 @@ def gossip_of(model: Any) -> Any:
     return getattr(model, "_gossip", model if isinstance(model, GossipDataParallel) else None)
 
 
+def fallback_of(gossip: GossipDataParallel) -> str:  # empty while it has local replicas
+    "The method that a wrapper has fallen back to."
+    return "All-Reduce" if gossip.monitor.gradients.are_averaged else ""
+
+
 def local_ranks() -> range | None:  # None: there is no other machine
     "The workers of this machine."
     names = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE")

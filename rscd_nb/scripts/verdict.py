@@ -5,21 +5,35 @@
 # %% auto #0
 __all__ = []
 
-# %% ../../nbs/scripts/verdict.ipynb #9cda3890
+# %% ../../nbs/scripts/verdict.ipynb #219eb5dd
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
+from typing import Any, NamedTuple
 
 import numpy as np
 from scipy.optimize import isotonic_regression
 from tabulate import tabulate
 
 from ..core import replacing
-from ..methods import METHODS, SOONER, is_worth_own_models
+from ..methods import METHODS, SOONER, MethodSpec, is_worth_own_models
 
-# %% ../../nbs/scripts/verdict.ipynb #219eb5dd
+# %% ../../nbs/scripts/verdict.ipynb #c51c5595
+class Candidate(NamedTuple):
+    "What one trial runs."
+
+    method: str  # as `rscd run --method` names it
+    label: str  # in tables and sentences
+    options: dict[str, Any]  # of `rscd run`
+
+
+_INT4 = Candidate("ddp-machines", f"{METHODS['ddp-machines'].label} with int4", {"compression": "int4"})
+_PLAIN = {name: Candidate(name, method.label, {}) for name, method in METHODS.items()}
+CANDIDATES = {"ddp-machines": _PLAIN["ddp-machines"], "ddp-machines-int4": _INT4} | _PLAIN  # in the order of trials
+
+# %% ../../nbs/scripts/verdict.ipynb #a12ed34e
 _NEAR = 0.02  # of the way from the first loss to the lowest
 
 
@@ -27,17 +41,24 @@ _NEAR = 0.02  # of the way from the first loss to the lowest
 class Trial:
     "A script's training with one method."
 
-    method: str
+    method: str  # a key of CANDIDATES
     times: list[float] = field(default_factory=list)  # when each step ended
     losses: list[float] = field(default_factory=list)  # of each step, mean over the workers
     sent: float = 0.0  # bytes a step
     has_one_model: bool = True
     is_whole: bool = False  # whether the script came to its own end
+    fallback: str = "All-Reduce"  # what ran instead of a method with local replicas, if it has one model
+    inputs: float = 0.0  # tensor elements that entered the model in a step, on all workers; 0: unknown
+    batches: float = 0.0  # backward passes of a step, on all workers
+
+    @property
+    def spec(self) -> MethodSpec:
+        return METHODS[CANDIDATES[self.method].method]
 
     @property
     def label(self) -> str:
-        method = METHODS[self.method]
-        return f"{method.label} (fell back to All-Reduce)" if method.wrapper and self.has_one_model else method.label
+        has_fallen_back = self.spec.wrapper and self.has_one_model
+        return CANDIDATES[self.method].label + (f" (fell back to {self.fallback})" if has_fallen_back else "")
 
     @property
     def seconds(self) -> float:
@@ -53,7 +74,7 @@ class Trial:
     @property
     def is_too_short(self) -> bool:
         "Whether it ended before its second exchange, and so tells little of what exchanges cost."
-        return len(self.times) <= 2 * METHODS[self.method].defaults.get("sync_every", 0)
+        return len(self.times) <= 2 * self.spec.defaults.get("sync_every", 0)
 
     @cached_property
     def curve(self) -> np.ndarray:
@@ -101,7 +122,7 @@ def _steady_lead(trial: Trial, rival: Trial, target: float) -> float:
 
 def _kinds(trials: Sequence[Trial]) -> tuple[list[Trial], list[Trial]]:
     "The trials that can be named: those with one model, and those with a model for each worker."
-    with_one = [trial for trial in trials if not METHODS[trial.method].wrapper]
+    with_one = [trial for trial in trials if not trial.spec.wrapper]
     return with_one, [trial for trial in trials if not trial.has_one_model and not trial.is_too_short]
 
 
@@ -179,17 +200,51 @@ def _doubts(best: Trial, others: Sequence[Trial]) -> list[str]:
 def _seconds(seconds: float) -> str:
     return "never" if math.isinf(seconds) else f"{seconds:.0f} s" if seconds >= 100 else f"{seconds:.3g} s"
 
+# %% ../../nbs/scripts/verdict.ipynb #b024629d
+@dataclass
+class Baseline:
+    "The script's training without the other machines, or without the other workers of a single machine."
+
+    trial: Trial
+    machines: int  # of the comparison
+    workers: int  # likewise, on all machines
+
+    @property
+    def label(self) -> str:
+        return "this machine alone" if self.machines > 1 else "one worker alone"
+
+    def ratio(self, trial: Trial) -> tuple[float, str]:  # and what was counted
+        "A trial's throughput, as a multiple of the baseline's."
+        steps = self.trial.seconds / trial.seconds
+        if trial.inputs and self.trial.inputs:
+            return steps * trial.inputs / self.trial.inputs, "examples"
+        return steps * trial.batches / self.trial.batches, "batches"
+
+    def sentence(self, trial: Trial) -> str:
+        "Whether the others are worth having."
+        ratio, unit = self.ratio(trial)
+        who = f"{self.machines} machines" if self.machines > 1 else f"{self.workers} workers"
+        line = f"with {trial.label}, {who} process {_times(ratio)} times as many {unit} per second as {self.label}"
+        instead = "omit --machines and --meet" if self.machines > 1 else "give --nproc 1"
+        return line + (f", so it is faster without the others: {instead}." if round(ratio, 2) < 1 else ".")
+
+
+def _times(ratio: float) -> str:
+    return f"{ratio:.2f}" if ratio >= 0.1 else f"{ratio:.2g}"
+
 # %% ../../nbs/scripts/verdict.ipynb #4294da66
 def table_of(
     trials: Sequence[Trial],
     computing: float,  # seconds of a step without messages
     has_cable: bool,  # whether there are several machines
+    baseline: Baseline | None = None,  # None: it was not measured
 ) -> str:
     "A row for each method."
     _, target = choose(trials)
     rows = [
         {
             "method": trial.label,
+            **({"throughput": f"{_times(baseline.ratio(trial)[0])}x"} if baseline else {}),
             "replicas": "identical" if trial.has_one_model else "local",
             "s/step": f"{trial.seconds:.3g}",
             "overhead": f"{100 * max(0, 1 - computing / trial.seconds):.0f} %",
@@ -200,6 +255,8 @@ def table_of(
         }
         for trial in sorted(trials, key=lambda trial: (trial.time_to(target), trial.curve[-1]))
     ]
+    if baseline:
+        rows.append({"method": baseline.label, "throughput": "1.00x", "s/step": f"{baseline.trial.seconds:.3g}"})
     return tabulate(rows, "keys", disable_numparse=True)
 
 
@@ -214,7 +271,7 @@ def draw_trials(
     figure = Figure(figsize=(10, 4), layout="constrained")
     by_time, by_step = figure.subplots(1, 2, sharey=True)
     for trial in trials:
-        colour = METHODS[trial.method].colours[0]
+        colour = trial.spec.colours[bool(CANDIDATES[trial.method].options)]
         look = {"color": colour, "linewidth": 2.5 if trial is best else 1.2}
         style = "-" if trial.has_one_model else "--"
         by_time.plot(trial.times, trial.curve, style, label=trial.label, **look)

@@ -11,9 +11,7 @@ import os
 import re
 import runpy
 import sys
-import time
 import weakref
-from array import array
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import asdict, dataclass, field
@@ -35,15 +33,23 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 from ..core import UserError, die_with_parent, write_atomic
 from ..distributed.data_parallel import GossipDataParallel
 from ..distributed.ddp_interface import TorchDDP
+from ..distributed.devices import StepTimer, gpu_in_use, is_gpu, on_device
 from ..distributed.process_group import PeerLost, gather
 from ..distributed.replicas import skip_equal_tensors
 from ..launcher.progress import Pace
 from .final_model import FinalModels
+from .group_check import init_alone, init_without_nccl, wrap_without_nccl
 from .patch_ddp import average_in_place, gossip_in_place, overrule_script
 from .recorder import TrialRecorder, measure_line
-from .traffic import StepCounter, Traffic, gossip_of, local_ranks
+from .traffic import StepCounter, Traffic, fallback_of, gossip_of, local_ranks
 from ..signals import outlive_terminal
-from ..torch_patches import inherited_settings, wrap_ddp_init, wrap_destroy_process_group, wrap_start_processes
+from rscd_nb.torch_patches import (
+    inherited_settings,
+    wrap_collective,
+    wrap_ddp_init,
+    wrap_destroy_process_group,
+    wrap_start_processes,
+)
 
 # %% ../../nbs/scripts/worker.ipynb #e47614b7
 def seconds_a_step(
@@ -70,6 +76,8 @@ class Plan:
     ddp_options: dict[str, Any] = field(default_factory=dict)  # of a method without gossip
     trial: str = ""  # folder of a trial of `rscd compare`; empty: the script runs to its end
     seconds: float = 0.0  # of the trial
+    is_alone: bool = False  # whether the trial is the baseline, without the other machines or workers
+    nccl_conflict: str = ""  # why the machines cannot communicate over NCCL; empty: no reason is known
 
     @property
     def name(self) -> str:
@@ -93,7 +101,8 @@ class _Watch:
     final: FinalModels = field(default_factory=FinalModels)
     counter: StepCounter = field(default_factory=StepCounter)
     averaged: dict[int, bool] = field(default_factory=dict)  # by model: whether workers average its gradients
-    ends: array = field(default_factory=partial(array, "d"))  # of steps
+    ends: StepTimer = field(default_factory=StepTimer)  # of steps
+    device: torch.device | None = None  # of the latest model
     own: int = 0  # models that the script itself has chosen a method for
     is_making: bool = False  # a model at this moment
     facts: dict[str, Any] = field(default_factory=dict)  # of the models, which may be gone in the end
@@ -122,25 +131,34 @@ class _Watch:
         self.own += is_own
         self.facts.setdefault("shapes", []).extend(list(p.shape) for p in model.parameters() if p.requires_grad)
         self.facts["period"] = getattr(gossip_of(model), "sync_every", 1)
+        first = next(p for p in model.parameters() if p.requires_grad)
+        self.device = first.device
         if len(self.models) == 1:
-            first = next(p for p in model.parameters() if p.requires_grad)
-            first.register_post_accumulate_grad_hook(lambda _: None if self.ends else self.by_hand.step())
+            first.register_post_accumulate_grad_hook(lambda _: None if self.ends else self._report(self.by_hand))
         if self.recorder:
-            self.recorder.device = next(model.parameters()).device
+            self.recorder.device = self.device
         self.is_done = False
+
+    def _report(self, pace: Pace) -> None:
+        "Count a step for the status line."
+        device = self.device or gpu_in_use()
+        pace.step(bool(device and is_gpu(device)), device)
 
     def stepped(self, optimizer: Optimizer, args: tuple, kwargs: dict) -> None:
         "Note the end of a step, and what was sent until then."
         self.final.stepped(optimizer)
         if not self.counter.add(optimizer):
             return
-        self.ends.append(time.perf_counter())
-        self.pace.step(on_gpu=torch.cuda.is_initialized())
+        self.ends.mark(self.device)
+        self._report(self.pace)
         total = self.traffic.total()
         self.sent = (self.sent[0] if len(self.ends) > 1 else total), total
         for number, reference in enumerate(self.models):
             if (model := reference()) is not None:
-                self.averaged[number] = not (gossip := gossip_of(model)) or gossip.monitor.gradients.are_averaged
+                gossip = gossip_of(model)
+                if fallback := gossip and fallback_of(gossip):
+                    self.facts["fallback"] = fallback
+                self.averaged[number] = not gossip or bool(fallback)
                 self.facts["method"] = vars(gossip or model).get("method", "gossip" if gossip else self.plan.name)
 
     def steps(self) -> int:
@@ -152,7 +170,13 @@ class _Watch:
         if self.is_done:
             return
         self.is_done = True
-        ends = self.ends
+        with on_device(self.device or torch.device("cpu")):  # NCCL sends objects through the current device
+            note = self._note()
+        write_atomic(Path(self.plan.notes, f"{os.getpid()}.json"), json.dumps(note))
+
+    def _note(self) -> dict[str, Any]:
+        "What was measured and saved. This is where workers communicate."
+        ends = self.ends.times(wait=True)
         sent = (self.sent[1] - self.sent[0]) / max(1, len(ends) - 1)
         period = self.facts.get("period", 1)  # a step that exchanges is no pause
         period = period if len(ends) > period else 1
@@ -160,21 +184,23 @@ class _Watch:
         note = self.facts | {
             "models": len(self.models),
             "own": self.own,
+            "period": self.facts.get("period", 1),
             "steps": len(ends),
             "seconds": seconds and seconds / period,
             "bytes": sent,
             "has_cable": local_ranks() is not None,
             "averaged": all(self.averaged.values()),
         }
-        if self.recorder and self.recorder.device is not None and dist.is_initialized():
+        if self.recorder and self.recorder.device is not None and (self.plan.is_alone or dist.is_initialized()):
             note |= self.recorder.curve()
             if self.plan.method == "none" and dist.get_world_size() > 1:
                 note |= measure_line(self.recorder.device)
                 note["earlier"] = self.recorder.earlier
-            note = note | {"everyone": gather(note)}  # all machines are to come to the same answer
+            everyone = gather(note) if dist.is_initialized() else [note]
+            note = note | {"everyone": everyone}  # all machines are to come to the same answer
         if self.plan.save_mean and self.models and dist.is_initialized():
             note["saved"] = self.final.save(self.plan.save_mean)
-        write_atomic(Path(self.plan.notes, f"{os.getpid()}.json"), json.dumps(note))
+        return note
 
     def abandon(self) -> None:
         "If the script has not finished, wait for no other worker at exit, and leave the local replica to the launcher."
@@ -232,6 +258,12 @@ def _watch_models(plan: Plan) -> _Watch:
         overrule_script(plan.method)
     for kind in (DistributedDataParallel, GossipDataParallel, TorchDDP):
         wrap_ddp_init(kind, partial(_make_and_tell, watch))
+        if plan.nccl_conflict:
+            wrap_ddp_init(kind, partial(wrap_without_nccl, plan.nccl_conflict))
+    if plan.nccl_conflict:
+        wrap_collective("init_process_group", partial(init_without_nccl, plan.nccl_conflict))
+    if plan.is_alone:
+        wrap_collective("init_process_group", init_alone)
     register_optimizer_step_post_hook(watch.stepped)
     if plan.trial:
         watch.recorder = TrialRecorder(plan.seconds, Path(plan.trial), watch.steps, watch.finish)

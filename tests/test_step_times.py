@@ -1,0 +1,91 @@
+"""Step times of `rscd run` and `rscd compare` when the host runs ahead of its GPU, on a simulated clock."""
+
+import itertools
+import json
+import os
+import tempfile
+import unittest
+from dataclasses import dataclass, field
+from pathlib import Path
+from unittest.mock import patch
+
+import torch
+from tqdm import tqdm
+
+from rscd_nb.launcher.progress import notes
+from rscd_nb.scripts.compare import _trial_of
+from rscd_nb.scripts.recorder import TrialRecorder
+from rscd_nb.scripts.worker import Plan, _Watch
+
+STEP, LAUNCH = 0.5, 0.005  # seconds that a step takes the GPU, and the host
+
+
+@dataclass
+class Queue:
+    """A GPU that accepts `ahead` steps before it blocks the host."""
+
+    ahead: int
+    now: float = 0.0
+    ends: list[float] = field(default_factory=lambda: [0.0])
+    waits: int = 0  # for events
+
+    def launch(self) -> None:
+        self.now = max(self.now, self.ends[max(0, len(self.ends) - self.ahead)])
+        self.ends.append(max(self.ends[-1], self.now) + STEP)
+        self.now += LAUNCH
+
+
+@dataclass
+class Event:
+    queue: Queue
+    when: float
+
+    def query(self) -> bool:
+        return self.when <= self.queue.now
+
+    def synchronize(self) -> None:
+        self.queue.now, self.queue.waits = max(self.queue.now, self.when), self.queue.waits + 1
+
+    def elapsed_time(self, later: "Event") -> float:
+        assert self.query() and later.query(), "CUDA refuses events that have not completed"
+        return 1000 * (later.when - self.when)
+
+
+class LateEvents(unittest.TestCase):
+    def train(self, ahead: int, every: int) -> tuple[Queue, dict, list[dict]]:
+        """A trial of 100 s whose script reads its loss at intervals: the queue, the worker's note, status reports."""
+        queue, folder = Queue(ahead), Path(self.enterContext(tempfile.TemporaryDirectory()))
+        (folder / "pace").mkdir()
+        with (
+            patch.dict(os.environ, RSCD_PACE=str(folder / "pace"), WORLD_SIZE="1"),
+            patch.multiple("time", perf_counter=lambda: queue.now, monotonic=lambda: queue.now),
+            patch("rscd_nb.distributed.devices.record_event", lambda *_, **__: Event(queue, queue.ends[-1])),
+            patch.object(TrialRecorder, "_redirect_output", lambda _: tqdm(disable=True)),
+            patch.object(torch.Tensor, "backward", torch.Tensor.backward),  # restores what the recorder replaces
+            self.assertRaises(SystemExit),
+        ):
+            watch, reports = _Watch(Plan(str(folder), is_alone=True), device=torch.device("cpu")), []
+            watch.recorder = TrialRecorder(100, folder, watch.steps, watch.finish)
+            model = torch.nn.Linear(3, 1)
+            optimizer = torch.optim.SGD(model.parameters())
+            for step in itertools.count(1):
+                queue.launch()
+                for _ in range(2):  # accumulates gradients
+                    model(torch.ones(4, 3)).sum().backward()
+                watch.stepped(optimizer, (), {})
+                reports += notes()
+                if step % every == 0:
+                    queue.now = queue.ends[-1]
+        return queue, json.loads((folder / f"{os.getpid()}.json").read_text()), reports
+
+    def test_waits_are_not_dropped_as_pauses(self):
+        for ahead, every in itertools.product((2, 10), (10, 50)):
+            with self.subTest(ahead=ahead, every=every):
+                queue, note, reports = self.train(ahead, every)
+                trial = _trial_of("ddp", [note])
+                for seconds in (note["seconds"], trial.seconds, *(report["seconds"] for report in reports)):
+                    self.assertAlmostEqual(seconds, STEP, delta=LAUNCH)
+                self.assertGreater(len(reports), 100)
+                self.assertAlmostEqual(len(trial.times), 100 / STEP, delta=15)
+                self.assertEqual((trial.inputs, trial.batches), (2 * 12, 2))
+                self.assertLessEqual(queue.waits, 2 * ahead * 8)  # only where workers ask each other, and at the end
