@@ -157,8 +157,12 @@ def _run(op: Any, *args: Any, **kwargs: Any) -> Any:
     name, tensors = op.overloadpacket.__name__, tensors_in([args, list(kwargs.values())])
     host_args, host_kwargs = on_host(args), {key: on_host(value) for key, value in kwargs.items()}
     _count(name, args, tensors)
-    result = op(*host_args, **host_kwargs)
     twins = list(zip(tensors, tensors_in([host_args, list(host_kwargs.values())])))
+    if not C._should_allow_numbers_as_tensors(name):  # torch hands a scalar operand to Python as a number
+        for k, (x, declared) in enumerate(zip(args, op._schema.arguments)):
+            if isinstance(x, (int, float)) and isinstance(declared.type, C.TensorType):
+                host_args[k] = torch.tensor(x, dtype=torch.result_type(on_host(tensors[0]), x))
+    result = op(*host_args, **host_kwargs)
     given = {id(host): tensor for tensor, host in twins}
     if op._schema.is_mutable:
         for tensor, host in twins:

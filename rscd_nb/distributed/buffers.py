@@ -9,18 +9,21 @@ __all__ = []
 import io
 import json
 import time
-from collections import defaultdict, deque
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
 import torch
+from loguru import logger
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm, _NormBase
-from torch.utils._pytree import tree_leaves, tree_map
+from torch.nn.utils.rnn import PackedSequence
+from torch.utils._pytree import tree_map
 
 from ..core import UserError
+from .input_history import InputHistory
 from .replicas import shared_buffers
 from .workers import Workers
 
@@ -144,8 +147,8 @@ class Buffers:
         for buffers in alike.values():
             flat = torch.cat([buffer.flatten() for buffer in buffers])
             self.workers.broadcast(flat)
-            for buffer, value in zip(buffers, flat.split([buffer.numel() for buffer in buffers])):
-                buffer.copy_(value.view_as(buffer))
+            values = flat.split([buffer.numel() for buffer in buffers])
+            torch._foreach_copy_(buffers, [value.view_as(buffer) for buffer, value in zip(buffers, values)])
 
 # %% ../../nbs/distributed/buffers.ipynb #f6fdcd8e
 def running_norms(
@@ -208,6 +211,7 @@ def measure_statistics(
 
 # %% ../../nbs/distributed/buffers.ipynb #dad33148
 _EXAMPLES = 512  # of all workers
+_MEGABYTES = 256  # on each worker
 
 
 class LatestInputs:
@@ -218,34 +222,47 @@ class LatestInputs:
         module: nn.Module,
         workers: int,  # that train it
     ) -> None:
-        self.module, self.examples = module, -(-_EXAMPLES // workers)  # of this worker
+        self.module, self.history = module, InputHistory(-(-_EXAMPLES // workers), _MEGABYTES)
         shared = set(map(id, shared_buffers(module).values()))
         self._norms = [m for m in running_norms(module) if {id(m.running_mean), id(m.running_var)} <= shared]
         self._trained: list[Any] = []  # those that normalised by the batch
-        self._inputs: deque[tuple[int, Any, Any]] = deque()  # examples, arguments and keywords of forward passes
+        self._has_warned = False
 
     @property
     def has_norms(self) -> bool:
         "True if the model has running statistics."
         return bool(self._norms)
 
+    @property
+    def _device(self) -> torch.device:
+        return self._norms[0].running_mean.device
+
     def keep(self, args: Any, kwargs: Any) -> None:
         "Remember a forward pass of the training, if BatchNorm learns from it."
         self._trained = [m for m in self._norms if m.training]
-        if not self._trained:
-            return
-        tensors = [x for x in tree_leaves((args, kwargs)) if isinstance(x, Tensor) and x.ndim]
-        args, kwargs = tree_map(lambda x: x.detach() if isinstance(x, Tensor) else x, (args, kwargs))
-        self._inputs.append((len(tensors[0]) if tensors else 1, args, kwargs))
-        while sum(size for size, *_ in self._inputs) - self._inputs[0][0] >= self.examples:
-            self._inputs.popleft()
+        if self._trained:
+            self.history.add(args, kwargs, self._device)
 
     def _forward(self, batch: Any) -> None:
         "Pass a loader's batch through the model, as torch's `update_bn` does."
-        inputs = batch[0] if isinstance(batch, (list, tuple)) else batch
-        device = self._norms[0].running_mean.device
-        inputs = tree_map(lambda x: x.to(device) if isinstance(x, Tensor) else x, inputs)
-        self.module(**inputs) if isinstance(inputs, dict) else self.module(inputs)
+
+        def is_movable(x: Any) -> bool:
+            return isinstance(x, (Tensor, PackedSequence))
+
+        inputs = batch[0] if isinstance(batch, (list, tuple)) and not is_movable(batch) else batch
+        inputs = tree_map(lambda x: x.to(self._device) if is_movable(x) else x, inputs, is_leaf=is_movable)
+        with self.history.latest_autocast(self._device):
+            self.module(**inputs) if isinstance(inputs, dict) else self.module(inputs)
+
+    def _replay(self) -> None:
+        "Pass the latest inputs through the model."
+        if self.history.has_skipped and not len(self.history) and not self._has_warned:
+            self._has_warned = True
+            logger.warning(
+                f"a batch exceeds the {_MEGABYTES} MB of inputs that are kept to recalibrate BatchNorm, so its "
+                "statistics are averaged instead; evaluate inside `with model.averaged(batches=loader):`"
+            )
+        self.history.replay(self.module, self._device)
 
     def measure(
         self,
@@ -258,8 +275,7 @@ class LatestInputs:
         are_trained = self._norms[0].running_mean.new_tensor([float(m in self._trained) for m in self._norms])
         average([are_trained])  # a worker may have had no batch
         if norms := [m for m, anywhere in zip(self._norms, are_trained.tolist()) if anywhere]:
-            latest = [partial(self.module, *args, **kwargs) for _, args, kwargs in self._inputs]
-            passes = latest if batches is None else (partial(self._forward, batch) for batch in batches)
+            passes = [self._replay] if batches is None else (partial(self._forward, batch) for batch in batches)
             self._measure_together(norms, passes, average)
 
     def _measure_together(self, norms: list[Any], passes: Iterable[Callable], average: Callable) -> None:
@@ -287,25 +303,10 @@ class LatestInputs:
             raise UserError("recalibrating BatchNorm failed on another rank; see that rank's error.")
 
     def state_dict(self) -> dict[str, Any]:
-        "The inputs, unless `torch.load(weights_only=True)` would refuse them."
-        inputs = list(self._inputs) if _is_plain(list(self._inputs)) else []
-        return {
-            "inputs": tree_map(
-                lambda x: x.clone() if isinstance(x, Tensor) else x, inputs
-            ),  # without what x is part of
-            "on_cpu": [x.is_cpu for x in tree_leaves(inputs) if isinstance(x, Tensor)],
-            "trained": [k for k, m in enumerate(self._norms) if m in self._trained],
-        }
+        "The inputs, and the layers that were trained with them."
+        return self.history.state_dict() | {"trained": [k for k, m in enumerate(self._norms) if m in self._trained]}
 
     def load_state_dict(self, state: dict[str, Any], device: torch.device) -> None:
         "Resume from `state_dict`."
-        devices = ("cpu" if on_cpu else device for on_cpu in state["on_cpu"])
-        self._inputs = deque(tree_map(lambda x: x.to(next(devices)) if isinstance(x, Tensor) else x, state["inputs"]))
+        self.history.load_state_dict(state, device)
         self._trained = [m for k, m in enumerate(self._norms) if k in state["trained"]]
-
-
-def _is_plain(x: Any) -> bool:
-    "Tell whether something consists of tensors, numbers and text, in built-in containers."
-    if type(x) in (list, tuple, dict):
-        return all(map(_is_plain, x.items() if isinstance(x, dict) else x))
-    return type(x) in (Tensor, bool, int, float, str, type(None))

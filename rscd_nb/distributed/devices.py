@@ -6,7 +6,9 @@
 __all__ = []
 
 # %% ../../nbs/distributed/devices.ipynb #f0b778d1
+import gc
 import time
+from array import array
 from collections import deque
 from collections.abc import Generator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -50,10 +52,20 @@ def gpu_in_use() -> torch.device | None:
 
 
 def nccl_version() -> str | None:
-    "Version of NCCL in this build of torch, such as 2.30.7; None if it has none."
+    "Version of the NCCL library that torch has loaded, such as 2.30.7; None if it has none."
     if not torch.distributed.is_nccl_available():
         return None
-    return ".".join(map(str, torch.cuda.nccl.version()[:3]))
+    return ".".join(map(str, torch.distributed.ProcessGroupNCCL.get_runtime_nccl_version()))
+
+# %% ../../nbs/distributed/devices.ipynb #1fdf95cc
+def has_graphs(device: torch.device) -> bool:
+    "Whether this process holds a CUDA graph, whose kernels read tensors at fixed addresses."
+    return is_gpu(device) and any(issubclass(type(found), torch.cuda.CUDAGraph) for found in gc.get_objects())
+
+
+def is_capturing(device: torch.device) -> bool:
+    "Whether work on the current stream is being recorded into a graph."
+    return is_gpu(device) and getattr(torch.get_device_module(device), "is_current_stream_capturing", bool)()
 
 # %% ../../nbs/distributed/devices.ipynb #e0415ec8
 def fork_rng(device: torch.device) -> AbstractContextManager:
@@ -141,7 +153,7 @@ class StepTimer:
     "The times at which a device finishes steps."
 
     def __init__(self) -> None:
-        self._times: list[float] = []
+        self._times = array("d")
         self._queued: deque[tuple[float, torch.device | None, Any]] = deque()  # host time, device, event
         self._latest: tuple[torch.device | None, Any] = (None, None)  # device and event of the last of `_times`
 
@@ -153,16 +165,21 @@ class StepTimer:
         device: torch.device | None = None,  # that runs the step; None: the CPU
     ) -> None:
         "End a step after the work queued so far. The host does not wait."
+        if device is not None and is_capturing(device):  # the step is recorded, and does not run
+            self._queued.append((time.perf_counter(), None, None))
+            return
         self._queued.append((time.perf_counter(), device, device and record_event(device, timing=True)))
         self.times()
 
     def times(
         self,
         wait: bool = False,  # True: block until all marked steps have finished
-    ) -> list[float]:  # seconds; the first is the `time.perf_counter()` of its mark. Do not modify the list
+    ) -> array:  # seconds; the first is the `time.perf_counter()` of its mark. Do not modify the array
         "The end of each finished step."
         while self._queued:
             now, device, event = self._queued[0]
+            if device is not None and is_capturing(device):  # a query would invalidate the capture
+                break
             if event is not None and not event.query():
                 if not wait:
                     break
