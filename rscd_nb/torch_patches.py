@@ -155,6 +155,13 @@ def storage_uses(tensor: "Tensor") -> int:
 
     return torch._C._storage_Use_Count(tensor.untyped_storage()._cdata)
 
+# %% ../nbs/07_torch_patches.ipynb #21431976
+def move_inputs(inputs: Any, device: Any) -> Any:
+    "Inputs on a device, as DistributedDataParallel moves them."
+    from torch.distributed.utils import _recursive_to
+
+    return _recursive_to(inputs, device, False)[0]
+
 # %% ../nbs/07_torch_patches.ipynb #4905676b
 def replace_ddp_members(members: dict[str, Any]) -> None:
     "Give DistributedDataParallel other methods and attributes."

@@ -18,14 +18,14 @@ from typing import Any, Literal
 
 import torch
 import torch.distributed as dist
-from torch import Tensor, nn
+from torch import nn
 from torch.distributed.algorithms.join import Join, JoinHook
-from torch.utils._pytree import tree_map
 
 from ..core import UserError
 from .bucket import GossipBucket
 from .collectives import consensus_distance
 from .ddp_interface import DDPInterface, take_attributes, torchs_own
+from .devices import is_gpu, synchronize
 from .engine import GossipEngine
 from .loop_monitor import LoopMonitor, WithoutBatches
 from .options import GossipOptions, check_ddp_arguments, check_module, rounds_for
@@ -35,6 +35,7 @@ from .replicas import shared_buffers, shared_parameters
 from .topology import Topology
 from .transport import Pending, whereabouts
 from .workers import Workers
+from ..torch_patches import move_inputs
 
 # Exchanges have a communicator of their own beside the script's: NCCL may lock up, unless it starts their kernels in
 # the program's order.
@@ -63,8 +64,7 @@ def _finish_exchanges(buckets: list[GossipBucket]) -> None:
         for bucket in buckets:
             if bucket.pending:
                 Pending.wait(bucket.pending)  # what a machine would pass on is of no use any more
-            if bucket.flat.is_cuda:  # `wait` was for the GPU
-                torch.cuda.synchronize(bucket.flat.device)
+            synchronize(bucket.flat.device)  # on a GPU, `wait` does not block the host
 
 # %% ../../nbs/distributed/data_parallel.ipynb #1813f888
 class GossipDataParallel(DDPInterface):
@@ -185,8 +185,8 @@ class GossipDataParallel(DDPInterface):
     def forward(self, *args: Any, **kwargs: Any) -> Any:
         "The module's output."
         is_layerwise = self._eager_before_forward(self, torch.compiler.is_compiling())
-        if self.device_ids and self.device.type == "cuda":
-            args, kwargs = tree_map(lambda x: x.to(self.device) if isinstance(x, Tensor) else x, (args, kwargs))
+        if self.device_ids and is_gpu(self.device):
+            args, kwargs = move_inputs((args, kwargs), self.device)
         if is_layerwise:
             with self.engine.layer_by_layer():
                 output = self.module(*args, **kwargs)
@@ -275,12 +275,12 @@ class GossipDataParallel(DDPInterface):
     def _meet_workers(self, init_sync: bool, with_buffers: bool) -> None:  # raises UserError on all workers
         "Compare the workers of a script, and begin with the same weights."
         module, workers, options = self.module, self.engine.workers, self.engine.options
-        places, machines = workers.meet("GossipDataParallel(...)", whereabouts()), None
+        workers.places, machines = workers.meet("GossipDataParallel(...)", whereabouts()), None
         weights, buffers = shared_parameters(module), shared_buffers(module) if init_sync and with_buffers else {}
         try:
             check_module(module, self.device, self.process_group, self.device_ids)
             options.check()
-            machines = self.engine.arrange(places)
+            machines = self.engine.arrange(workers.places)
             options.choose_rounds(self._unset, rounds_for(self.topology))
             alike = {"between": options.between} | vars(options)  # causes before what follows from them
             alike |= {"topology": self.topology.rounds, "workers_per_node": None}

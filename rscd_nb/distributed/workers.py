@@ -10,21 +10,22 @@ import json
 import time
 from collections import Counter
 from collections.abc import Generator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, suppress
 from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 from torch.optim import Optimizer
-from torch.utils._pytree import tree_map
+from torch.utils._pytree import tree_flatten, tree_leaves, tree_map, tree_unflatten
 
 from ..core import UserError
 from .collectives import average_
+from .devices import is_gpu, on_device
 from .process_group import Heartbeat, PeerSilent, World, gather, split_timeout, why_no_message
 from .replicas import differing
 from .topology import Topology
-from .transport import Exchange, Machine, MachineExchange, MemoryExchange
+from .transport import Exchange, Machine, MachineExchange, MemoryExchange, count_workers
 
 # %% ../../nbs/distributed/workers.ipynb #84bbc72e
 class Workers:
@@ -51,6 +52,8 @@ class Workers:
         self.world, self.timeout, self.process_group = world, timeout, process_group
         self.rank, self.size, self.device = world.rank, world.size, world.device
         self.machine: Machine | None = None  # if machines gossip, and not each worker for itself
+        self.places: list[Any] = []  # the `whereabouts` of each worker, once they have met
+        self._found_machine: Machine | None = None
 
     def join_machine(
         self,
@@ -59,6 +62,14 @@ class Workers:
         "Have machines gossip in place of workers. All workers call it together."
         self.machine = Machine(sizes, self.rank, self.device, self.timeout)
         return self.machine
+
+    def find_machine(self) -> Machine | None:  # None: each worker counts as a machine
+        "This worker's machine for hierarchical All-Reduce, also if workers gossip. All workers call it together."
+        if not (self.machine or self._found_machine) and self.size == dist.get_world_size():
+            with suppress(UserError):  # ranks are not numbered machine by machine
+                if 1 < len(sizes := count_workers(self.places)) < self.size:
+                    self._found_machine = Machine(sizes, self.rank, self.device, self.timeout)
+        return self.machine or self._found_machine
 
     def open_exchange(
         self,
@@ -197,7 +208,7 @@ class Workers:
         dist.broadcast_object_list(sent, dist.get_global_rank(self.process_group, 0), group=self.process_group)
         if self.rank and sent[0]:
             for name in sent[0].keys() & optimizers.keys():
-                _take_state(optimizers[name], weights, sent[0][name])
+                _take_state(optimizers[name], weights, sent[0][name], self.device)
 
     def _not_come(self, call: str, missing: list[int], wait: float) -> PeerSilent:
         "The sentence for workers that did not come to a call, which others that wait for a message will say, too."
@@ -212,10 +223,9 @@ class Workers:
     @contextmanager
     def communication(self) -> Generator[None]:
         "Exchange tensors, outside of whatever a forward pass has turned on."
-        on_device = torch.cuda.device(self.device) if self.device.type == "cuda" else nullcontext()
         exactly = torch.autocast(self.device.type, enabled=False)
         try:
-            with torch.inference_mode(False), torch.no_grad(), exactly, on_device:
+            with torch.inference_mode(False), torch.no_grad(), exactly, on_device(self.device):
                 yield
         except RuntimeError as e:
             if self.process_group is None:  # a run's own process group names the cause
@@ -284,16 +294,20 @@ def _state_of(optimizer: Optimizer, weights: dict[str, Tensor]) -> dict[str, Any
     "An optimizer's settings, and its state of some weights. A sharded one has no `state_dict` to ask for."
     states = {name: optimizer.state[p] for name, p in weights.items() if p in optimizer.state}
     settings = [{name: value for name, value in group.items() if name != "params"} for group in optimizer.param_groups]
-    return tree_map(lambda x: x.cpu() if isinstance(x, Tensor) else x, {"state": states, "settings": settings})
+    values = {"state": states, "settings": settings}
+    on_gpu = [isinstance(x, Tensor) and is_gpu(x.device) for x in tree_leaves(values)]
+    return {"values": tree_map(lambda x: x.cpu() if isinstance(x, Tensor) else x, values), "on_gpu": on_gpu}
 
 
-def _take_state(optimizer: Optimizer, weights: dict[str, Tensor], saved: dict[str, Any]) -> None:
-    "Load a state in place: wrappers and schedulers may share its parameter groups, which `load_state_dict` replaces."
-    for name, values in saved["state"].items():
-        device = weights[name].device
-        optimizer.state[weights[name]] = tree_map(
-            lambda x: x.to(device) if isinstance(x, Tensor) and x.ndim else x,  # noqa: B023 (called at once)
-            values,
-        )
-    for group, settings in zip(optimizer.param_groups, saved["settings"]):
+def _take_state(optimizer: Optimizer, weights: dict[str, Tensor], saved: dict[str, Any], device: torch.device) -> None:
+    """Load a state in place: wrappers and schedulers may share its parameter groups, which `load_state_dict` replaces.
+
+    Each tensor goes where the sender had it. A `step` is on the GPU if the optimizer is fused, and else on the CPU."""
+    leaves, tree = tree_flatten(saved["values"])
+    values = tree_unflatten([x.to(device) if on_gpu else x for x, on_gpu in zip(leaves, saved["on_gpu"])], tree)
+    for name, p in weights.items():
+        optimizer.state.pop(p, None)
+        if name in values["state"]:
+            optimizer.state[p] = values["state"][name]
+    for group, settings in zip(optimizer.param_groups, values["settings"]):
         group.update(settings)
