@@ -22,15 +22,18 @@ from .strategy import Parallel, average_
 from ..config import SHARED, TrainConfig
 from ..core import UserError
 from ..distributed.compression import BLOCK, WIRES, Quantized, Wire, in_memory_order, lay_out
+from ..distributed.devices import is_gpu
+from ..distributed.hierarchical import HierarchicalAllReduce, register_hierarchical, round_with_feedback
+from ..distributed.methods import HIERARCHICAL_BUCKET_MB, register_powersgd
 from ..distributed.methods import powersgd_bytes as powersgd_bytes
-from ..distributed.methods import register_powersgd
 from ..distributed.methods import ring_factor as ring_factor
-from ..distributed.process_group import World, keep_group
+from ..distributed.process_group import World, gather, keep_group
+from ..distributed.transport import Machine, count_machines, count_workers, equal_machines, whereabouts
 from ..models.model import empty_batch
 
 BUCKET_MB = 25  # of DDP and decent-dp by default, MiB
 FIRST_MB = 1  # of DDP's first, unless a size is given (torch.distributed._DEFAULT_FIRST_BUCKET_BYTES)
-ROUNDED = tuple(name for name, wire in WIRES.items() if issubclass(wire, Quantized))  # wires that are gathered
+ROUNDED = tuple(name for name, wire in WIRES.items() if issubclass(wire, Quantized))  # wires with error feedback
 
 # %% ../../nbs/algorithms/allreduce.ipynb #91fd1f62
 def rounded_bytes(
@@ -50,8 +53,12 @@ def allreduce_bytes(
     whole = 4 * sum(shape.numel() for shape in shapes)
     full = min(parallel.steps, parallel.sync_steps) if cfg.sync_every > 1 or cfg.wire == "lowrank" else 0
     after = parallel.steps // cfg.sync_every - full // cfg.sync_every
+    if cfg.between == "machines":
+        if len(parallel.machines) < 2:
+            return ring_factor(workers) * parallel.steps * whole
+        workers = len(parallel.machines)
     if cfg.wire in ROUNDED:
-        return (workers - 1) * after * rounded_bytes(shapes, cast(type[Quantized], WIRES[cfg.wire]).bits)
+        return ring_factor(workers) * after * rounded_bytes(shapes, cast(type[Quantized], WIRES[cfg.wire]).bits)
     message = {"fp32": whole, "bf16": whole / 2}.get(cfg.wire) or powersgd_bytes(shapes, cfg.wire_rank)
     return ring_factor(workers) * (full * whole + after * message)
 
@@ -87,10 +94,8 @@ class RoundedGradients:
             self.errors[p][: p.numel()] += in_memory_order(g)
         errors = [self.errors[p] for p in params]
         whole = torch.cat(errors)
-        sent = torch.zeros_like(whole)
-        message = self.wire.encode(whole, [sent], 0)
-        for error, left in zip(errors, whole.sub_(sent).split([len(error) for error in errors])):
-            error.copy_(left)
+        message = round_with_feedback(self.wire, torch.zeros_like(whole), whole)
+        torch._foreach_copy_(errors, whole.split([len(error) for error in errors]))
         return message
 
     @torch.no_grad()
@@ -108,36 +113,22 @@ class RoundedGradients:
             in_memory_order(g).copy_(total[piece.start : piece.start + piece.numel])
 
 # %% ../../nbs/algorithms/allreduce.ipynb #0982a2a9
-def _rounding_hook(rounded: RoundedGradients, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:
-    "A communication hook of DDP: gather the workers' rounded gradients."
-    gradients = bucket.gradients()
-    message = rounded.encode(bucket.parameters(), gradients)
-    messages = [torch.empty_like(message) for _ in range(dist.get_world_size())]
-
-    def mean(gathered: torch.futures.Future) -> Tensor:
-        gathered.value()  # raises what went wrong, such as the loss of a peer
-        # With NCCL this runs on a stream of its own: the backward pass must not get their memory while that is busy.
-        for m in messages:
-            if m.is_cuda:
-                m.record_stream(torch.cuda.current_stream(m.device))
-        rounded.decode(messages, gradients)
-        return bucket.buffer()
-
-    return dist.all_gather(messages, message, async_op=True).get_future().then(mean)
-
-# %% ../../nbs/algorithms/allreduce.ipynb #b71b1156
 def _bf16_hook(group: dist.ProcessGroup, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:
     "torch's, under a name of its own: DDP refuses the other in builds without CUDA, where gloo does the same."
     return bf16_compress_hook(group, bucket)
 
 
-def _compress(
-    ddp: nn.parallel.DistributedDataParallel, cfg: TrainConfig, sync_steps: int
-) -> PowerSGDState | RoundedGradients | None:
-    "Register the compression of gradients; the state that it keeps."
-    if cfg.wire in ROUNDED:
-        ddp.register_comm_hook(rounded := RoundedGradients(WIRES[cfg.wire]([], cfg)), _rounding_hook)
-        return rounded
+def _machine_of(cfg: TrainConfig, world: World) -> Machine | None:
+    "This worker's machine, if the gradients are summed inside machines first. All workers call it together."
+    if cfg.between != "machines" or world.size == 1:
+        return None
+    each = cfg.workers_per_node
+    sizes = equal_machines(world.size, each) if each else count_workers(gather(whereabouts()))
+    return Machine(sizes, world.rank, world.device, cfg.timeout)
+
+
+def _compress(ddp: nn.parallel.DistributedDataParallel, cfg: TrainConfig, sync_steps: int) -> PowerSGDState | None:
+    "Register one of torch's hooks; the state that it keeps."
     if cfg.wire == "bf16":
         ddp.register_comm_hook(None, _bf16_hook)
     if cfg.wire != "lowrank":
@@ -161,12 +152,21 @@ class AllReduce(Parallel):
         "first_moment": ("local",),
         "fragments": (1,),
         "overlap": (0,),
+        "between": ("workers", "machines"),
     }
     may_change = True
 
     @classmethod
     def check(cls, cfg: TrainConfig, world_size: int, workers_per_node: int) -> None:
         super().check(cfg, world_size, workers_per_node)
+        if cfg.between == "machines":
+            if cfg.sync_every > 1 or cfg.wire == "lowrank":
+                name, other = ("sync_every", "1") if cfg.sync_every > 1 else ("wire", "int4")
+                raise UserError(
+                    f"train.{name} {getattr(cfg, name)} is not supported by allreduce between machines; "
+                    f"set train.{name}={other} or train.between=workers."
+                )
+            count_machines(cfg, world_size)
         if cfg.sync_every > 1 and cfg.wire != "fp32":
             raise UserError(
                 f"train.sync_every {cfg.sync_every} with allreduce averages models in fp32; "
@@ -188,7 +188,7 @@ class AllReduce(Parallel):
                 f"train.sync_every {cfg.sync_every} with allreduce averages models alone, not second moments; "
                 "set train.second_moment=local, or train.strategy=gossip."
             )
-        if cfg.wire in (*ROUNDED, "lowrank") and cfg.precision == "fp16":
+        if cfg.wire == "lowrank" and cfg.precision == "fp16":
             raise UserError(
                 f"train.wire {cfg.wire} with allreduce uses error feedback, which does not support fp16 loss scaling; "
                 "set train.precision to fp32 or bf16."
@@ -203,9 +203,13 @@ class AllReduce(Parallel):
                 f"such as {single[0]} of train.model {cfg.model}; "
                 "give it the shape (1,), or choose another compression."
             )
-        ids = [world.device.index] if world.device.type == "cuda" else None
+        ids = [world.device.index] if is_gpu(world.device) else None
+        machine = _machine_of(cfg, world)
+        self.machines = machine.sizes if machine else ()
+        is_hierarchical = bool(machine) or cfg.wire in ROUNDED
         # One bucket for PowerSGD. None is torch's default: BUCKET_MB, and a small first one that is sent early.
-        bucket_mb = 2**20 if cfg.wire == "lowrank" else cfg.bucket_mb
+        usual = HIERARCHICAL_BUCKET_MB if is_hierarchical else None
+        bucket_mb = 2**20 if cfg.wire == "lowrank" else cfg.bucket_mb or usual
         with warnings.catch_warnings():  # torch 2.14 has a new name for broadcast_buffers that older ones do not know
             warnings.simplefilter("ignore", FutureWarning)
             self._ddp = nn.parallel.DistributedDataParallel(
@@ -219,10 +223,15 @@ class AllReduce(Parallel):
         keep_group(self._ddp.process_group)
         self._optim = self.new_optimizer(list(self.model.named_parameters()))
         self._sched = self.new_scheduler(self._optim)
-        self._hook_state = _compress(self._ddp, cfg, self.sync_steps)
+        self._hook_state: HierarchicalAllReduce | PowerSGDState | None
+        if is_hierarchical:
+            scale = self._gradients.loss_scale
+            self._hook_state = register_hierarchical(self._ddp, self.parameters, cfg.wire, machine, scale=scale)
+        else:
+            self._hook_state = _compress(self._ddp, cfg, self.sync_steps)
         _settle_buckets(self)
-        if isinstance(self._hook_state, RoundedGradients):
-            self._hook_state.errors.clear()  # of the two passes
+        if isinstance(self._hook_state, HierarchicalAllReduce):
+            self._hook_state.load_state_dict({})  # without the errors of the two passes
         self._optim.zero_grad()
 
     @property
@@ -241,6 +250,10 @@ class AllReduce(Parallel):
                     f"train.model {self.cfg.model} left some of its parameters unused in the last step, and DDP waits "
                     "for the gradients of all; multiply the unused outputs by 0, or train with strategy gossip."
                 ) from None
+
+    def step(self, loss: Tensor) -> None:
+        "Where machines take unequal parts of a batch, each worker's gradient counts in proportion to its images."
+        super().step(loss if self.weight_in_mean == 1 else loss * self.weight_in_mean)
 
     def finish(self) -> None:
         if self._gradients.apply():
@@ -272,15 +285,15 @@ class AllReduce(Parallel):
         if isinstance(hook := self._hook_state, PowerSGDState):
             state["powersgd"] = {"iter": hook.iter} | _memories(hook)
         elif hook:
-            state["errors"] = [hook.errors[p] for p in self.parameters if p in hook.errors]
+            state |= hook.state_dict()
         return state
 
     def load_state_dict(self, state: dict) -> None:
         super().load_state_dict(state)
         self._optim.load_state_dict(state["optimizers"][0])
         self._sched.load_state_dict(state["schedulers"][0])
-        if isinstance(hook := self._hook_state, RoundedGradients):
-            hook.errors = dict(zip(self.parameters, (error.to(self.world.device) for error in state["errors"])))
+        if isinstance(hook := self._hook_state, HierarchicalAllReduce):
+            hook.load_state_dict(state)
         elif hook:
             saved, here = state["powersgd"], self.world.device
             hook.iter = saved["iter"]

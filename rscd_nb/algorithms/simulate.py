@@ -16,15 +16,18 @@ from typing import cast
 import torch
 from torch import Tensor, nn
 
-from .allreduce import ROUNDED, AllReduce, RoundedGradients, allreduce_bytes
+from .allreduce import ROUNDED, AllReduce, allreduce_bytes
 from .decentdp import DecentDP, messages_a_step
 from .gossip import Bucket, Gossip
 from .registry import find_strategy, make_parallel
 from .strategy import Parallel, copy_of
 from ..config import TrainConfig
 from ..core import UserError
-from ..distributed.compression import WIRES, find_wire, lay_out
+from ..distributed.compression import find_wire, lay_out
+from ..distributed.devices import is_gpu
+from ..distributed.hierarchical import SimulatedHierarchy
 from ..distributed.process_group import World
+from ..distributed.transport import equal_machines
 from ..models.loss import Criterion
 
 # %% ../../nbs/algorithms/simulate.ipynb #36b897cc
@@ -32,7 +35,7 @@ class _Draws:
     "Random states of virtual workers; worker `rank` begins with the seed `seed + rank`."
 
     def __init__(self, seed: int, workers: int, device: torch.device):
-        self._device = device
+        self._device, self._module = device, torch.get_device_module(device)
         before = self._read()
         self.states = []
         for rank in range(workers):
@@ -41,13 +44,13 @@ class _Draws:
         self._write(before)
 
     def _read(self) -> list[Tensor]:
-        on_gpu = [torch.cuda.get_rng_state(self._device)] if self._device.type == "cuda" else []
+        on_gpu = [self._module.get_rng_state(self._device)] if is_gpu(self._device) else []
         return [torch.get_rng_state(), *on_gpu]
 
     def _write(self, state: list[Tensor]) -> None:
         torch.set_rng_state(state[0])
         for on_gpu in state[1:]:
-            torch.cuda.set_rng_state(on_gpu, self._device)
+            self._module.set_rng_state(on_gpu, self._device)
 
     @contextmanager
     def of(self, rank: int) -> Generator[None]:
@@ -324,16 +327,21 @@ class SimulatedAllReduce(Simulated):
 
     def __init__(self, model: nn.Module, cfg: TrainConfig, steps_per_epoch: int, world: World):
         super().__init__(model, cfg, steps_per_epoch, world)
-        self._rounds = cfg.wire == "bf16" or cfg.wire in ROUNDED  # each worker's gradient by itself
-        change = {"wire": "fp32"} if self._rounds else {"accumulate": cfg.accumulate * cfg.simulate}
+        if cfg.between == "machines":
+            self.machines = equal_machines(cfg.simulate, cfg.workers_per_node or cfg.simulate)
+        sizes = self.machines or (1,) * cfg.simulate
+        is_hierarchical = len(sizes) > 1 and (bool(self.machines) or cfg.wire in ROUNDED)
+        self._hierarchy = SimulatedHierarchy(self.parameters, sizes, cfg.wire) if is_hierarchical else None
+        in_bf16 = cfg.wire == "bf16" and not self.machines
+        self._rounds = in_bf16 or is_hierarchical  # each worker's gradient by itself
+        change: dict = {"wire": "lowrank" if cfg.wire == "lowrank" else "fp32"}
+        change |= {} if self._rounds else {"accumulate": cfg.accumulate * cfg.simulate}
         self._one = AllReduce(self.model, cfg.model_copy(update=change), steps_per_epoch, world)
         # The loss is divided by the workers, too, but a gradient is to overflow where a real worker's does.
         if cfg.precision == "fp16" and not self._rounds:
             self._one._gradients.scale *= cfg.simulate
         self._buffers = [[b.clone() for b in self.model.buffers()] for _ in range(cfg.simulate)]  # of each worker
-        self._sums = [torch.zeros_like(p, dtype=torch.bfloat16) for p in self.parameters] if cfg.wire == "bf16" else []
-        self._rounded = [RoundedGradients(WIRES[cfg.wire]([], cfg)) for _ in range(cfg.simulate) if cfg.wire in ROUNDED]
-        self._messages: list[Tensor] = []  # of this step
+        self._sums = [torch.zeros_like(p, dtype=torch.bfloat16) for p in self.parameters] if in_bf16 else []
         self.use_criteria([self.criterion] * cfg.simulate)
 
     def use_criteria(self, criteria: Sequence[Criterion]) -> None:
@@ -348,7 +356,7 @@ class SimulatedAllReduce(Simulated):
             with nullcontext() if is_last else self._one.no_sync():
                 losses.append(self._one._micro_step(part, wanted))
         if self._rounds:
-            self._round(rank)
+            self._round()
         _copy(list(self.model.buffers()), self._buffers[rank])
         return sum(losses) * (1 if self._rounds else self.workers)
 
@@ -358,23 +366,21 @@ class SimulatedAllReduce(Simulated):
         return [cast(Tensor, p.grad) for p in self.parameters]
 
     @torch.no_grad()
-    def _round(self, rank: int) -> None:
+    def _round(self) -> None:
         "Take a worker's gradient: its message, or in bf16 its share of the mean."
         for gradient, total in zip(self._grads, self._sums):
             total.add_(gradient.to(torch.bfloat16).div_(self.workers))
-        if self._rounded:
-            self._messages.append(self._rounded[rank].encode(self.parameters, self._grads))
-        for gradient in self._grads:
-            gradient.zero_()
+        if self._hierarchy:
+            self._hierarchy.add(self._grads, self._one._gradients.loss_scale())
+        torch._foreach_zero_(self._grads)
 
     @torch.no_grad()
     def finish(self) -> None:
         if self._sums:
             _copy(self._sums, self._grads)
             torch._foreach_zero_(self._sums)
-        if self._rounded:
-            self._rounded[0].decode(self._messages, self._grads)
-            self._messages.clear()
+        if self._hierarchy:
+            self._hierarchy.finish(self._grads)
         if self._rounds:
             self._one.steps += 1
             self._one.finish()
@@ -403,16 +409,16 @@ class SimulatedAllReduce(Simulated):
         return super().averaged(batches)
 
     def state_dict(self) -> dict:
-        errors = [[rounded.errors[p] for p in self.parameters if p in rounded.errors] for rounded in self._rounded]
-        return super().state_dict() | {"one": self._one.state_dict(), "buffers": self._buffers, "errors": errors}
+        errors = self._hierarchy.state_dict() if self._hierarchy else {}
+        return super().state_dict() | {"one": self._one.state_dict(), "buffers": self._buffers} | errors
 
     def load_state_dict(self, state: dict) -> None:
         super().load_state_dict(state)
         self._one.load_state_dict(state["one"])
         for own, saved in zip(self._buffers, state["buffers"]):
             _copy(saved, own)
-        for rounded, errors in zip(self._rounded, state.get("errors", [])):
-            rounded.errors = dict(zip(self.parameters, (error.to(self.world.device) for error in errors)))
+        if self._hierarchy:
+            self._hierarchy.load_state_dict(state)
 
     def close(self) -> None:
         self._one.close()
@@ -458,7 +464,9 @@ def memory_needed(
     weights, moments, n = 4 * size, 4 * size * MOMENTS[cfg.optimizer], cfg.simulate
     kind = simulation(cfg)
     if kind is SimulatedAllReduce:
-        return 3 * weights + moments + n * weights * (cfg.wire in ROUNDED)
+        machines = n // (cfg.workers_per_node or n) if cfg.between == "machines" else n
+        errors = (machines + 1) * (2 if cfg.precision == "fp16" else 1)  # with the copies for an overflow
+        return 3 * weights + moments + (errors + 2) * weights * (cfg.wire in ROUNDED)
     if kind is SimulatedLocalSGD:
         return n * (2 * weights + moments) + weights
     per_node = cfg.workers_per_node or n
@@ -478,8 +486,8 @@ def free_memory(
     device: torch.device,  # where the workers compute
 ) -> int:  # bytes
     "Memory that is free for this process."
-    if device.type == "cuda":
-        return torch.cuda.mem_get_info(device)[0]
+    if is_gpu(device):
+        return torch.get_device_module(device).mem_get_info(device)[0]
     free = int(re.findall(r"MemAvailable:\s+(\d+)", Path("/proc/meminfo").read_text())[0]) * 1024
     limit, used = (Path("/sys/fs/cgroup/memory." + name) for name in ("max", "current"))
     if limit.is_file() and (text := limit.read_text().strip()) != "max":

@@ -27,6 +27,7 @@ from ..distributed.collectives import ConsensusSample as ConsensusSample
 from ..distributed.collectives import average_, local_mean
 from ..distributed.collectives import consensus_distance as consensus_distance
 from ..distributed.compression import in_memory_order
+from ..distributed.devices import is_gpu
 from ..distributed.process_group import World, note_progress, workers_may_change
 from ..models.loss import Criterion, cross_entropy_of
 from ..models.optim import make_optimizer, make_scheduler, no_decay
@@ -89,6 +90,10 @@ class GradientScale:
         self.params, self.clip_norm, self.fp16 = params, cfg.clip_norm, cfg.precision == "fp16"
         self.scale, self._good_steps = (2.0**16 if self.fp16 else 1.0), 0  # the loss is multiplied by scale
         self.all_finite = _all_finite  # the decision of all workers; simulated ones replace it
+
+    def loss_scale(self) -> float | None:
+        "The scale; None if the loss is not scaled."
+        return self.scale if self.fp16 else None
 
     @property
     def needs_all(self) -> bool:
@@ -176,7 +181,7 @@ class _Replica:
         self.parameters = [p for p in model.parameters() if p.requires_grad]
         self._gradients = GradientScale(self.parameters, cfg)
         for tensor in model.state_dict().values():
-            dist.broadcast(in_memory_order(tensor) if tensor.is_cuda else tensor, 0)  # NCCL takes no transposed ones
+            dist.broadcast(in_memory_order(tensor) if is_gpu(tensor.device) else tensor, 0)  # NCCL: not transposed
         self._scored: nn.Module | None = None  # the mean of the workers' models, once it has been asked for
 
     def new_optimizer(
@@ -225,7 +230,7 @@ class Parallel(_Replica, Renamed):
     supported_options: dict[str, tuple] = {"wire": ("fp32",), "rounds_per_step": (1,), "first_moment": ("local",)}
     min_workers = 1  # with fewer, All-Reduce takes its place
     may_change = False  # True if a run can go on with other workers than it had
-    machines: tuple[int, ...] = ()  # workers of each, if machines gossip
+    machines: tuple[int, ...] = ()  # workers of each, with between = machines
     weight_in_mean = 1.0  # of this worker in the mean model, as a multiple of an even one
 
     @classmethod
@@ -250,7 +255,7 @@ class Parallel(_Replica, Renamed):
         if cfg.between not in own.get("between", ("workers",)):
             raise UserError(
                 f"train.between {cfg.between} is not supported by strategy {cfg.strategy}; "
-                "leave it at workers, or choose gossip."
+                "leave it at workers, or choose gossip or allreduce."
             )
         if workers_may_change() and not cls.may_change:
             raise UserError(

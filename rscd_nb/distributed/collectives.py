@@ -7,7 +7,7 @@ __all__ = ['average_', 'consensus_distance', 'ConsensusSample']
 
 # %% ../../nbs/distributed/collectives.ipynb #3c501489
 import weakref
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import reduce
 from itertools import accumulate
 from typing import Any
@@ -20,27 +20,47 @@ from torch.profiler import record_function
 from ..core import UserError
 from .bucket import FlatBucket, split_by_size
 from .compression import in_memory_order
+from .hierarchical import HierarchicalAllReduce
 from .process_group import note_progress
 from .replicas import trained_parameters
+from .transport import Machine
 from ..torch_patches import after_backward, backward_pass_number, storage_uses
 
 # %% ../../nbs/distributed/collectives.ipynb #7dafd691
+def _in_chunks(tensors: Sequence[Tensor], least: int = 2**20) -> list[list[Tensor]]:
+    "Runs of tensors with an eighth of all elements, or `least`, at most. Larger tensors are split by rows."
+    limit = max(least, sum(t.numel() for t in tensors) // 8)
+    runs: list[list[Tensor]] = [[]]
+    size = 0
+    for t in tensors:
+        for part in t.split(max(1, limit * len(t) // t.numel())) if t.numel() > limit else [t]:
+            if size and size + part.numel() > limit:
+                runs.append([])
+                size = 0
+            runs[-1].append(part)
+            size += part.numel()
+    return runs
+
+# %% ../../nbs/distributed/collectives.ipynb #78a57703
 @torch.no_grad()
 def average_(
     tensors: Sequence[Tensor],  # floating point; overwritten by their mean over all workers
     group: dist.ProcessGroup | None = None,  # None: all workers
 ) -> None:
-    "Average tensors over the workers in one message per dtype."
+    "Average tensors over the workers."
     note_progress()
     wide = [torch.promote_types(t.dtype, torch.float32) for t in tensors]
     for dtype in dict.fromkeys(wide):  # in the same order on all workers
-        alike = [t for t, its in zip(tensors, wide) if its == dtype]
-        flat = torch.cat([t.flatten().to(dtype) for t in alike])
-        with record_function("step/waiting"):
-            dist.all_reduce(flat, group=group)
-        flat /= dist.get_world_size(group)
-        for t, piece in zip(alike, flat.split([t.numel() for t in alike])):
-            t.copy_(piece.view_as(t))
+        for run in _in_chunks([t for t, its in zip(tensors, wide) if its == dtype]):
+            sizes = [t.numel() for t in run]
+            flat = torch.empty(sum(sizes), dtype=dtype, device=run[0].device)
+            pieces = [piece.view(t.shape) for t, piece in zip(run, flat.split(sizes))]
+            torch._foreach_copy_(pieces, run)
+            with record_function("step/waiting"):
+                dist.all_reduce(flat, group=group)
+            flat /= dist.get_world_size(group)
+            torch._foreach_copy_(run, pieces)
+            del flat, pieces
 
 # %% ../../nbs/distributed/collectives.ipynb #8e7c290f
 def local_mean(tensors: Iterable[Tensor]) -> Tensor:
@@ -104,11 +124,24 @@ class ConsensusSample:
 
 # %% ../../nbs/distributed/collectives.ipynb #0a7df7b6
 _BUCKET_MB = 25  # as in DDP
+_COMPRESSED_MB = 1  # at most: a slow link is to be busy early
 
 
 def _is_free(memory: Tensor) -> bool:
     "Tell whether no other tensor lies in the same memory."
     return storage_uses(memory) == storage_uses(torch.empty(1))
+
+
+def _set_flags(flags: Tensor, params: Sequence[Tensor]) -> None:
+    "1 for each parameter that has a gradient, else 0. A copy from host memory would wait for the GPU."
+    flags.fill_(1)
+    if absent := [flags[place] for place, p in enumerate(params) if p.grad is None]:
+        torch._foreach_zero_(absent)
+
+
+def _somebody_has(flags: Tensor, params: Sequence[Tensor]) -> list[float]:
+    "The workers' combined flags. They are read from the device only if this worker lacks a gradient."
+    return flags.tolist() if any(p.grad is None for p in params) else [1.0] * len(params)
 
 
 class _Gradients(FlatBucket):
@@ -143,17 +176,14 @@ class _Gradients(FlatBucket):
         "Start to sum the workers' gradients."
         flat, workers = self._memory(), dist.get_world_size(group)
         means, there = self._split(flat)
-        for p, mean in zip(self.params, means):
-            if p.grad is None:
-                mean.zero_()
-            elif p.grad.is_sparse:
-                mean.copy_(p.grad.to_dense() / workers)
-            else:
-                torch.div(p.grad, workers, out=mean)
-        there.fill_(1)  # a copy from main memory would wait for the GPU
-        for place, p in enumerate(self.params):
-            if p.grad is None:
-                there[place].zero_()
+        if absent := [mean for p, mean in zip(self.params, means) if p.grad is None]:
+            torch._foreach_zero_(absent)
+        if present := [(mean, p.grad) for p, mean in zip(self.params, means) if p.grad is not None]:
+            torch._foreach_copy_(
+                [mean for mean, _ in present], [g.to_dense() if g.is_sparse else g for _, g in present]
+            )
+        flat[: self._end].div_(workers)
+        _set_flags(there, self.params)
         self.work = dist.all_reduce(flat, group=group, async_op=True)
 
     def receive(self) -> None:
@@ -162,18 +192,92 @@ class _Gradients(FlatBucket):
         self.work.wait()
         self.work = None
         means, there = self._split(self.flat)
-        somebody = there.tolist() if any(p.grad is None for p in self.params) else [1.0] * len(means)
-        for place, (p, mean, share) in enumerate(zip(self.params, means, somebody)):
+        targets, sources = [], []
+        for place, (p, mean, share) in enumerate(zip(self.params, means, _somebody_has(there, self.params))):
             if share and p.grad is not None and p.grad.is_sparse:
                 p.grad = mean.to_sparse(p.grad.sparse_dim())
             elif place in self.older or mean.dtype != p.dtype:  # somebody may know it by its memory
                 if share:
                     p.grad = torch.empty_like(p) if p.grad is None else p.grad
-                    p.grad.copy_(mean)
+                    targets.append(p.grad)
+                    sources.append(mean)
             elif share:
                 p.grad = mean  # without a copy
+        if targets:
+            torch._foreach_copy_(targets, sources)
 
 # %% ../../nbs/distributed/collectives.ipynb #b37ba1be
+class _Compressed:
+    "Gradients on their way to the mean by hierarchical All-Reduce."
+
+    def __init__(
+        self, params: list[Tensor], group: dist.ProcessGroup, compression: str, machine: Machine | None
+    ) -> None:
+        self.reducer = HierarchicalAllReduce(params, group, compression, machine)
+        self.params = self.reducer.params
+        self._flags = torch.zeros(len(self.params), dtype=torch.float32, device=self.reducer.device)
+        self._flag_reducer = HierarchicalAllReduce([self._flags], group, "fp32", machine)
+        self._stand_ins: list[tuple[int, Tensor]] = []  # for gradients that are missing or laid out otherwise
+        self._places = {id(p): place for place, p in enumerate(self.params)}
+        self.bytes = self.reducer.bytes + self._flag_reducer.bytes
+
+    def begin(self) -> None:
+        "Begin a backward pass."
+        self._stand_ins = []
+        self.reducer.begin()
+        self._flag_reducer.begin()
+
+    def send(self, params: list[Tensor]) -> None:
+        "Start to average the gradients of a bucket."
+        flat, absent = [], []
+        for p in params:
+            gradient = p.grad
+            if gradient is None or gradient.is_sparse or not _has_layout_of(gradient, p):
+                self._stand_ins.append((self._places[id(p)], dense := torch.empty_like(p)))
+                absent.append(dense) if gradient is None else dense.copy_(gradient.to_dense())
+                gradient = dense
+            flat.append(in_memory_order(gradient))
+        if absent:
+            torch._foreach_zero_(absent)
+        self.reducer.add(params, flat)
+
+    def receive(self) -> None:
+        "Take the mean for each gradient that somebody has."
+        _set_flags(self._flags, self.params)
+        self._flag_reducer.add([self._flags], [self._flags])
+        self.reducer.finish()
+        self._flag_reducer.finish()
+        somebody, stand_ins, self._stand_ins = _somebody_has(self._flags, self.params), self._stand_ins, []
+        for place, mean in stand_ins:
+            p = self.params[place]
+            if p.grad is None:
+                p.grad = mean if somebody[place] else None
+            elif p.grad.is_sparse:
+                p.grad = mean.to_sparse(p.grad.sparse_dim())
+            else:
+                p.grad.copy_(mean)
+
+
+def _has_layout_of(gradient: Tensor, p: Tensor) -> bool:
+    "Whether a gradient is dense in memory, with the order that `empty_like(p)` has."
+    strides = torch.empty_like(p, device="meta").stride() if not p.is_contiguous() else p.stride()
+    return all(size == 1 or a == b for size, a, b in zip(p.shape, gradient.stride(), strides))
+
+
+class _CompressedBucket:
+    "Parameters whose gradients are handed to `_Compressed` together."
+
+    def __init__(self, params: list[Tensor], compressed: _Compressed) -> None:
+        self.params, self._compressed = params, compressed
+        self.missing: set[int] = set()  # places in `params` whose gradient is still to come
+
+    def begin(self) -> None:
+        self.missing = set(range(len(self.params)))
+
+    def send(self, _: dist.ProcessGroup) -> None:
+        self._compressed.send(self.params)
+
+# %% ../../nbs/distributed/collectives.ipynb #f3570c7e
 class GradientMean:
     "Gradients that the workers of a process group average."
 
@@ -181,13 +285,31 @@ class GradientMean:
         self,
         params: Iterable[Tensor],  # in the order of the forward pass
         group: dist.ProcessGroup,  # the workers
+        compression: str = "fp32",  # between machines: fp32, bf16, int8 or int4
+        machine: Machine | None = None,  # this worker's, if `group` has all processes; None: each worker is a machine
         bucket_mb: float = _BUCKET_MB,  # MiB
     ) -> None:
         self.params = [p for p in params if p.requires_grad]
-        runs = split_by_size(self.params[::-1], lambda p: p.nbytes, bucket_mb)
-        self.group, self.buckets = group, [_Gradients(run) for run in runs]
+        self.group, self.compression, self._machine, self._bucket_mb = group, compression, machine, bucket_mb
         self.is_on = True  # False: gradients only add up
         self._next: int | None = None  # the bucket to be sent next; None between backward passes
+        self._hooks: list[Any] = []
+        self._plan(sparse=[])
+        self._knows_sparse = self._compressed is None
+
+    def _plan(self, sparse: list[int]) -> None:
+        "Make the buckets and their hooks; `sparse` has places in `params`."
+        self.close()
+        self._sparse, self._compressed, small = sparse, None, []
+        exact = self.params[::-1]
+        if self.compression != "fp32":
+            dense = [p for place, p in enumerate(self.params) if place not in sparse]
+            if (compressed := _Compressed(dense, self.group, self.compression, self._machine)).params:
+                runs = split_by_size(compressed.params[::-1], lambda p: p.nbytes, min(self._bucket_mb, _COMPRESSED_MB))
+                self._compressed, small = compressed, [_CompressedBucket(run, compressed) for run in runs]
+                exact = [p for p in exact if not compressed.reducer.takes(p)]
+        self._exact = [_Gradients(run) for run in split_by_size(exact, lambda p: p.nbytes, self._bucket_mb) if run]
+        self.buckets = [*small, *self._exact]
         me = weakref.ref(self)
         self._hooks = [
             p.register_post_accumulate_grad_hook(lambda _, k=k, place=place: (mean := me()) and mean._ready(k, place))
@@ -220,17 +342,37 @@ class GradientMean:
                 "pass use_reentrant=False to torch.utils.checkpoint."
             )
         self.buckets[k].missing.remove(place)
-        while self._next < len(self.buckets) and not self.buckets[self._next].missing:
-            self.buckets[self._next].send(self.group)
+        while self._knows_sparse and self._next < len(self.buckets) and not self.buckets[self._next].missing:
+            self._send(self._next)
             self._next += 1
+
+    def _send(self, k: int) -> None:
+        if k == 0 and self._compressed:
+            self._compressed.begin()
+        self.buckets[k].send(self.group)
+
+    def _find_sparse(self) -> None:
+        "Keep the gradients exact that are sparse on any worker."
+        mine = [p.grad is not None and p.grad.is_sparse for p in self.params]
+        counts = torch.tensor(mine, dtype=torch.float32, device=self.params[0].device)
+        dist.all_reduce(counts, group=self.group)
+        self._knows_sparse = True
+        if sparse := [place for place, count in enumerate(counts.tolist()) if count]:
+            self._plan(sparse)
+            for bucket in self.buckets:
+                bucket.begin()
 
     @torch.no_grad()
     def _finish(self) -> None:
         "Send the rest, and have the means."
-        for bucket in self.buckets[self._next :]:
-            bucket.send(self.group)
+        if not self._knows_sparse:
+            self._find_sparse()
+        for k in range(self._next or 0, len(self.buckets)):
+            self._send(k)
         self._next = None
-        for bucket in self.buckets:
+        if self._compressed:
+            self._compressed.receive()
+        for bucket in self._exact:
             bucket.receive()
 
     @torch.no_grad()
@@ -242,10 +384,26 @@ class GradientMean:
         self._finish()
 
     @property
-    def bytes(self) -> float:  # sent by this worker for a backward pass
-        "Size of the messages, as in a ring."
-        workers = dist.get_world_size(self.group)
-        return sum(p.numel() * p.element_size() for p in self.params) * 2 * (workers - 1) / workers
+    def bytes(self) -> float:
+        "Bytes sent for a backward pass: exact gradients by this worker in a ring, compressed ones by its machine."
+        workers, exact = dist.get_world_size(self.group), sum(p.nbytes for one in self._exact for p in one.params)
+        return exact * 2 * (workers - 1) / workers + (self._compressed.bytes if self._compressed else 0)
+
+    def state_dict(self) -> dict[str, Any]:
+        "This worker's error feedback; empty if there is none."
+        if not (self._compressed and self._knows_sparse):
+            return {}
+        return {"sparse": self._sparse} | self._compressed.reducer.state_dict()
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        "Resume from `state_dict` of a mean with the same parameters and compression. All workers call it, or none."
+        if not state:
+            return
+        if list(state["sparse"]) != self._sparse:
+            self._plan(list(state["sparse"]))
+        self._knows_sparse = True
+        if self._compressed:
+            self._compressed.reducer.load_state_dict(state)
 
     def close(self) -> None:
         "Leave the gradients alone from now on."

@@ -6,9 +6,7 @@
 __all__ = ['ring_factor', 'powersgd_bytes', 'parallelize']
 
 # %% ../../nbs/distributed/methods.ipynb #7728d99f
-from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import nullcontext
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from inspect import signature
 from typing import Any
@@ -23,12 +21,14 @@ from torch.nn.parallel import DistributedDataParallel
 from ..core import UserError
 from .data_parallel import GossipDataParallel
 from .ddp_interface import TorchDDP
+from .devices import fork_rng, on_device
+from .hierarchical import register_hierarchical
 from .local_sgd import _ONLY_GOSSIP, DiLoCoDataParallel, _refuse
 from .local_sgd import DiLoCoEngine as DiLoCoEngine
 from .options import check_count, check_takes_rank
 from .process_group import gather, keep_group
 from .replicas import shared_parameters, skip_equal_tensors, trained_parameters
-from .transport import Machine, count_workers, swap, whereabouts
+from .transport import Machine, count_workers, whereabouts
 from ..methods import METHODS as _TABLE
 from ..methods import OTHER_NAMES
 from ..torch_patches import loss_scale, watch_scalers, with_orthogonalize, without_gpu
@@ -72,8 +72,8 @@ def powersgd_hook(
             state.q_memory_dict[k] = state.q_memory_dict[k].where(is_finite, start)
         return mean
 
-    with torch.random.fork_rng([gradient.device] if gradient.is_cuda else []):
-        return (_on_gpu if gradient.is_cuda else _on_cpu)(state, bucket).then(forget_overflow)
+    with fork_rng(gradient.device):
+        return (_on_cpu if gradient.device.type == "cpu" else _on_gpu)(state, bucket).then(forget_overflow)
 
 
 def register_powersgd(
@@ -113,64 +113,6 @@ def powersgd_bytes(
         total += 4 * (factors if len(shape) > 1 and 2 * factors < shape.numel() else shape.numel())
     return total
 
-# %% ../../nbs/distributed/methods.ipynb #c7600397
-class MachineMean:
-    "The mean gradient of all workers, by way of their machines. All workers make it together."
-
-    def __init__(
-        self,
-        machine: Machine,  # this worker's
-        dtype: torch.dtype = torch.bfloat16,  # between machines
-    ) -> None:
-        self.machine, self.dtype, self.workers = machine, dtype, sum(machine.sizes)
-        self.between: Any = dist.new_group(machine.firsts)
-        self._thread = ThreadPoolExecutor(1)
-        is_cuda = machine.device.type == "cuda"
-        self._stream: Any = torch.cuda.Stream(machine.device) if is_cuda else None
-
-    def _average(self, gradients: Tensor) -> None:
-        "Average inside the machine, between machines, and pass the mean on."
-        machine = self.machine
-        if machine.group:
-            dist.reduce(gradients, machine.first, group=machine.group)
-        if machine.is_first:
-            mean = gradients.div_(self.workers)
-            if len(machine.sizes) == 2:  # one trip over the line, where a ring takes two
-                sent = mean.to(self.dtype)
-                arrived = torch.empty_like(sent)
-                for work in swap(sent, arrived, machine.firsts[1 - machine.model_rank], self.between):
-                    work.wait()
-                mean.copy_(sent).add_(arrived)
-            elif len(machine.sizes) > 2:
-                sent = mean.to(self.dtype)
-                dist.all_reduce(sent, group=self.between)
-                mean.copy_(sent)
-        machine.pass_on(gradients)
-
-    def start(self, gradients: Tensor) -> Future[Tensor]:  # the same tensor, when it is their mean
-        "Average in the background."
-        device = self.machine.device
-        future: Any = Future(devices=[device] if self._stream else None)
-        computed = self._stream and torch.cuda.current_stream(device).record_event()
-
-        def run() -> None:
-            with torch.cuda.stream(self._stream) if self._stream else nullcontext():
-                if self._stream and computed:
-                    self._stream.wait_event(computed)
-                try:
-                    self._average(gradients)
-                except RuntimeError as e:
-                    future.set_exception(e)
-                else:
-                    future.set_result(gradients)
-
-        self._thread.submit(run)
-        return future
-
-
-def _machines_hook(state: MachineMean, bucket: dist.GradBucket) -> Future[Tensor]:
-    return state.start(bucket.buffer())
-
 # %% ../../nbs/distributed/methods.ipynb #e65d9547
 @dataclass(frozen=True)
 class Method:
@@ -194,39 +136,47 @@ def find_method(name: str) -> Method:  # raises UserError
     return METHODS[name]
 
 
-_FORMATS = {"bf16": torch.bfloat16, "fp32": torch.float32}  # between machines
+_FORMATS = ("bf16", "fp32", "int8", "int4")  # between machines
+HIERARCHICAL_BUCKET_MB = 2  # a slow link is to be busy early, and little is to be left when the backward pass ends
 
 
 def ddp_arguments(
     method: str,  # one without a wrapper
+    given: Mapping[str, Any] | None = None,  # the script's own keyword arguments of DDP
 ) -> dict[str, Any]:
     "What DistributedDataParallel must be given."
-    # under gloo the messages of several buckets would meet each other
-    return {"bucket_cap_mb": 2**20} if method == "powersgd" else {}
+    if method == "powersgd":
+        return {"bucket_cap_mb": 2**20}  # under gloo the messages of several buckets would meet each other
+    if method != "ddp-machines":
+        return {}
+    has_size = any((given or {}).get(name) is not None for name in ("bucket_cap_mb", "bucket_cap_mb_list"))
+    every_bucket = {"skip_all_reduce_unused_params": False}  # the hook finishes at the last one
+    return every_bucket if has_size else every_bucket | {"bucket_cap_mb": HIERARCHICAL_BUCKET_MB}
+
+
+def _use_hierarchical(model: DistributedDataParallel, compression: str) -> float:  # bytes of a backward pass
+    "Register hierarchical All-Reduce. In a subgroup each worker counts as a machine; one machine compresses nothing."
+    if compression not in _FORMATS:
+        raise UserError(f"compression {compression} is not supported by ddp-machines; choose {', '.join(_FORMATS)}.")
+    trained, workers, machine = trained_parameters(model.module), dist.get_world_size(model.process_group), None
+    if workers == dist.get_world_size():
+        with on_device(device := trained[0].device):
+            machine = Machine(count_workers(gather(whereabouts())), dist.get_rank(), device, timeout=600)
+    reducer = register_hierarchical(model, trained, compression, machine)
+    return reducer.bytes + ring_factor(workers) * sum(p.nbytes for p in trained if not reducer.takes(p))
 
 
 def use_method(
     model: DistributedDataParallel,  # made with `ddp_arguments`
     method: str,  # one without a wrapper
-    compression: str = "bf16",  # of ddp-machines: bf16 or fp32
+    compression: str = "bf16",  # of ddp-machines: fp32, bf16, int8 or int4
     compression_rank: int = POWERSGD_RANK,  # of powersgd's factors
 ) -> None:  # raises UserError
     "Have a model average its gradients by a method. All workers call it together."
     keep_group(model.process_group)
     trained = trained_parameters(model.module)
     if method == "ddp-machines":
-        if compression not in _FORMATS:
-            raise UserError(
-                f"compression {compression} is not supported by ddp-machines; choose {' or '.join(_FORMATS)}."
-            )
-        if dist.get_world_size(model.process_group) < dist.get_world_size():
-            raise UserError("ddp-machines requires all processes; omit process_group.")
-        sizes, device = count_workers(gather(whereabouts())), trained[0].device
-        machine = Machine(sizes, dist.get_rank(), device, timeout=600)
-        mean = MachineMean(machine, _FORMATS[compression])
-        model.register_comm_hook(mean, _machines_hook)
-        each = ring_factor(len(sizes)) * mean.dtype.itemsize if len(sizes) > 1 else 4 * ring_factor(sizes[0])
-        vars(model)["bytes_a_step"] = each * sum(p.numel() for p in trained)
+        vars(model)["bytes_a_step"] = _use_hierarchical(model, compression)
     elif method == "powersgd":
         if single := [name for name, p in shared_parameters(model.module).items() if p.requires_grad and not p.ndim]:
             raise UserError(
@@ -253,7 +203,7 @@ def _options_of(method: str) -> set[str]:
         return (_OF_DDP | _OF_DILOCO) - _ONLY_GOSSIP
     if found.wrapper:
         return _OF_DDP | _OF_WRAPPERS
-    one_bucket = {"bucket_cap_mb", "bucket_cap_mb_list"} if ddp_arguments(method) else set()
+    one_bucket = {"bucket_cap_mb", "bucket_cap_mb_list"} if method == "powersgd" else set()
     return (_OF_DDP | {*found.options}) - one_bucket
 
 # %% ../../nbs/distributed/methods.ipynb #adc21e71
@@ -274,7 +224,7 @@ def parallelize(
     else:
         compressed = {name: options.pop(name) for name in found.options if name in options}
         with skip_equal_tensors():
-            wrapped = TorchDDP(model, **options | ddp_arguments(method))
+            wrapped = TorchDDP(model, **options | ddp_arguments(method, options))
         use_method(wrapped, method, **compressed)
     vars(wrapped)["method"] = method
     return wrapped
