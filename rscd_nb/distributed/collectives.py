@@ -195,7 +195,7 @@ class _Gradients(FlatBucket):
         targets, sources = [], []
         for place, (p, mean, share) in enumerate(zip(self.params, means, _somebody_has(there, self.params))):
             if share and p.grad is not None and p.grad.is_sparse:
-                p.grad = mean.to_sparse(p.grad.sparse_dim())
+                p.grad = mean.to(p.dtype).to_sparse(p.grad.sparse_dim())
             elif place in self.older or mean.dtype != p.dtype:  # somebody may know it by its memory
                 if share:
                     p.grad = torch.empty_like(p) if p.grad is None else p.grad
@@ -253,7 +253,7 @@ class _Compressed:
             if p.grad is None:
                 p.grad = mean if somebody[place] else None
             elif p.grad.is_sparse:
-                p.grad = mean.to_sparse(p.grad.sparse_dim())
+                p.grad = mean.to(p.dtype).to_sparse(p.grad.sparse_dim())
             else:
                 p.grad.copy_(mean)
 
