@@ -89,6 +89,7 @@ if os.environ.get("PAUSE") and trainer.is_world_process_zero():
     open("paused", "w").close()
     time.sleep(3600)
 """
+GLOBAL_BATCH = SCRIPT.replace("randn(16,", "randn(16 // dist.get_world_size(),").replace("SGD", "Adafactor")
 LINE = "compare --machines 2 --meet desk1 --nproc 1 --for 2s --methods ddp-machines,gossip train.py"
 
 
@@ -127,6 +128,25 @@ class EveryMethod(unittest.TestCase):
 
 @unittest.skipIf(obstacle(), "no network namespaces here")
 class Compare(unittest.TestCase):
+    def test_baseline_int4_and_fallback(self):
+        """The script divides a global batch among the workers, and gossip does not fit its optimizer."""
+        line = LINE.replace("ddp-machines", "ddp-machines-int4").replace("2s", "1s")
+        with joined(mbit=20) as machines:
+            for machine in machines:
+                (machine.folder / "train.py").write_text(GLOBAL_BATCH.replace("lr=1.0", "lr=0.01"))
+            for machine, process in [(machine, machine.rscd(line)) for machine in machines]:
+                self.assertEqual(process.wait(LIMIT), 0, machine.log.read_text())
+            said = [machine.log.read_text() for machine in machines]
+            int4, fallen = json.loads((machines[0].folder / "runs/compare/trials.json").read_text())["trials"]
+        print(said[0])
+        for text in said:
+            self.assertRegex(text, r"int4, 2 machines process [\d.]+ times as many examples per second as this machine")
+            self.assertIn("gossip (fell back to hierarchical All-Reduce with int4)", text)
+            self.assertIn("rscd run --method ddp-machines --compression int4 --nproc 1 --machines 2", text)
+        for trial in (int4, fallen):
+            self.assertEqual((trial["inputs"], trial["batches"]), (16 * 1000, 2))
+            self.assertTrue(100_000 / 2 < trial["sent"] < 0.14 * 4 * 100_000, trial["sent"])
+
     def test_ctrl_c_on_one_machine_and_going_on(self):
         with joined(mbit=20) as machines:
             for machine in machines:
@@ -197,6 +217,7 @@ class TrainerCheckpoints(unittest.TestCase):
         launcher = self.start()
         said = launcher.communicate(timeout=2 * LIMIT)[0]
         self.assertEqual(launcher.returncode, 0, said)
+        self.assertIn("times as many examples per second as one worker alone", said)  # whose Trainer uses no DDP
         self.assertIn("recovering from an unfinished trial: restored", said)
         self.assertEqual(files_in(self.folder), before)
         self.assertTrue((self.folder / "runs/compare/ddp/out/checkpoint-12/model.safetensors").exists())

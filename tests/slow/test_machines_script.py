@@ -1,12 +1,33 @@
 """`rscd run` on several machines: it finishes, fails, or is stopped."""
 
+import shlex
+import sys
 import unittest
 
 import torch
 from desks import LIMIT, SCRIPT, Scenario, joined
 
+WITH_GPU = "import torch; torch.cuda.device_count = lambda: 1; import rscd_nb.cli; rscd_nb.cli.main()"
+
 
 class Script(Scenario):
+    def test_gpu_on_one_machine(self):
+        """desk1's launcher sees a GPU. A script is refused if it asks for NCCL there, and runs if it uses gloo."""
+        line, asks = (
+            "run --machines 2 --meet desk1 --nproc 1 --ddp train.py",
+            "'nccl' if os.path.exists('gpu') else 'gloo'",
+        )
+        with joined() as (first, second):
+            (first.folder / "gpu").touch()
+            for backend, codes in (("'gloo'", [0, 0]), (asks, [2, 1])):
+                for machine in (first, second):
+                    (machine.folder / "train.py").write_text(SCRIPT.replace('"gloo"', backend))
+                typed = first.type(f"{sys.executable} -c {shlex.quote(WITH_GPU)} {line}"), second.rscd(line)
+                self.assertEqual([process.wait(LIMIT) for process in typed], codes, first.log.read_text())
+            for machine in (first, second):
+                self.assertEqual(machine.log.read_text().count("a GPU on desk1 but none on desk2"), 1)
+                self.assertNotIn("Traceback", machine.log.read_text())
+
     def test_script(self):
         with joined() as machines:
             for machine in machines:

@@ -1,4 +1,4 @@
-"""Step times of `rscd run` and `rscd compare` when the host runs ahead of its GPU, on a simulated clock."""
+"""The workers of `rscd run` and `rscd compare` on a GPU: step times, and scripts that never call `set_device`."""
 
 import itertools
 import json
@@ -6,16 +6,19 @@ import os
 import tempfile
 import unittest
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from unittest.mock import patch
 
 import torch
+import torch.distributed as dist
+from device_fixture import Results, why_unavailable
 from tqdm import tqdm
 
 from rscd_nb.launcher.progress import notes
 from rscd_nb.scripts.compare import _trial_of
 from rscd_nb.scripts.recorder import TrialRecorder
-from rscd_nb.scripts.worker import Plan, _Watch
+from rscd_nb.scripts.worker import Plan, _Watch, _watch_models
 
 STEP, LAUNCH = 0.5, 0.005  # seconds that a step takes the GPU, and the host
 
@@ -52,6 +55,8 @@ class Event:
 
 
 class LateEvents(unittest.TestCase):
+    """The host runs ahead of its GPU, on a simulated clock."""
+
     def train(self, ahead: int, every: int) -> tuple[Queue, dict, list[dict]]:
         """A trial of 100 s whose script reads its loss at intervals: the queue, the worker's note, status reports."""
         queue, folder = Queue(ahead), Path(self.enterContext(tempfile.TemporaryDirectory()))
@@ -89,3 +94,26 @@ class LateEvents(unittest.TestCase):
                 self.assertAlmostEqual(len(trial.times), 100 / STEP, delta=15)
                 self.assertEqual((trial.inputs, trial.batches), (2 * 12, 2))
                 self.assertLessEqual(queue.waits, 2 * ahead * 8)  # only where workers ask each other, and at the end
+
+
+def probe(folder: str, device: torch.device) -> dict:
+    """A worker's note on a script whose rank 0 loads other weights at the end, which --save-mean then broadcasts."""
+    watch = _watch_models(Plan(folder, save_mean=f"{folder}/mean.pt", method="none", trial=folder, seconds=1000))
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(3, 1).to(device))
+    optimizer = torch.optim.SGD(model.parameters())
+    for _ in range(10):
+        model(torch.ones(4, 3, device=device)).sum().backward()
+        optimizer.step()
+    if dist.get_rank() == 0:
+        model.module.load_state_dict(torch.nn.Linear(3, 1).state_dict())
+    watch.finish()
+    return json.loads(Path(folder, f"{os.getpid()}.json").read_text())
+
+
+class WithoutSetDevice(unittest.TestCase):
+    def test_workers_send_objects_through_their_own_gpu(self):
+        for kind in (kind for kind in ("pretend", "cuda") if not why_unavailable(kind)):
+            with self.subTest(kind), tempfile.TemporaryDirectory() as folder:
+                for note in Results(kind, {"probe": partial(probe, folder)})["probe"]:
+                    self.assertEqual([(one["steps"], one["inputs"]) for one in note["everyone"]], [(10, 12)] * 2)
+                    self.assertEqual(note["saved"]["ranks"], [0])
