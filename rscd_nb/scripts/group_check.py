@@ -8,6 +8,7 @@ __all__ = []
 # %% ../../nbs/scripts/group_check.ipynb #36c286a2
 import inspect
 import os
+import re
 from collections.abc import Callable
 from typing import Any
 
@@ -15,6 +16,7 @@ import torch.distributed as dist
 from torch import nn
 
 from rscd_nb.core import UserError
+from rscd_nb.distributed.process_group import PeerLost
 from rscd_nb.distributed.transport import backend_for
 
 # %% ../../nbs/scripts/group_check.ipynb #8b81d20a
@@ -30,7 +32,10 @@ def init_without_nccl(
     connects_now = given.get("device_id") is not None and str(given["device_id"]) != "cpu"
     if backends == {"nccl"} or ("nccl" in backends and connects_now):
         raise UserError(conflict)
-    init(*args, **kwargs)
+    try:
+        init(*args, **kwargs)
+    except dist.DistNetworkError as e:  # a machine without a GPU may have chosen gloo, and the others were refused
+        raise PeerLost(f"another machine left before the process group was initialized: {e}") from None
 
 
 def wrap_without_nccl(
@@ -47,6 +52,11 @@ def wrap_without_nccl(
     if dist.is_initialized() and any(backend_for(one, kwargs.get("process_group")) == "nccl" for one in devices):
         raise UserError(conflict)
     make(model, *args, **kwargs)
+
+# %% ../../nbs/scripts/group_check.ipynb #374c3f43
+def needed_nccl(error: str) -> bool:
+    "Whether a worker's error is one that a missing GPU or another version of NCCL causes."
+    return bool(re.search("NCCL|no NVIDIA driver|No CUDA GPUs|not compiled with CUDA|_cuda_setDevice", error))
 
 # %% ../../nbs/scripts/group_check.ipynb #eaddcc5e
 def init_alone(

@@ -30,6 +30,7 @@ from ..launcher.cluster import Cluster
 from ..launcher.outcome import Interrupted, RunFailed, WorkerDied
 from ..launcher.status_line import logging_progress
 from .final_model import average_replicas
+from .group_check import needed_nccl
 from .worker import Plan, command_of, option_name
 
 # %% ../../nbs/scripts/run.ipynb #17b7aeb3
@@ -182,6 +183,8 @@ def _start(plan: Plan, script: Sequence[str], nproc: int, cluster: Cluster | Non
             raise UserError(mistake.read_text())
         if error.startswith("PeerLost: "):  # the connection to another worker
             raise (WorkerDied if cluster else UserError)(error.removeprefix("PeerLost: "))
+        if plan.nccl_conflict and needed_nccl(error):
+            raise UserError(plan.nccl_conflict)
         said = (f" ({error.splitlines()[0][:200]})" if error else "") + f"; see {plan.trial}/output.log"
         raise kind(f"{who} {how_it_ended(code)}{said if plan.trial else '; see its output above'}")
 
