@@ -1,6 +1,7 @@
 """Runs functions on workers that compute on the CPU, on the pretend GPU, or on real GPUs with NCCL."""
 
 import faulthandler
+import gc
 import io
 import os
 import sys
@@ -54,6 +55,8 @@ def _open(kind: str, rank: int) -> tuple[torch.device, str]:
 def _work(kind: str, rank: int, workers: int, each: int, cases: dict[str, Case], folder: Path) -> None:
     os.environ.update(GLOO_SOCKET_IFNAME="lo", NCCL_SOCKET_IFNAME="lo", NCCL_LAUNCH_ORDER_IMPLICIT="1")
     os.environ.update(LOCAL_RANK=str(rank % each), LOCAL_WORLD_SIZE=str(each))
+    gc.freeze()  # collections would copy the pages that it shares with its parent
+    torch.set_num_threads(1)
     logger.remove()
     name = "the set-up"
     try:

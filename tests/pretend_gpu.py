@@ -14,7 +14,7 @@ import time
 import warnings
 import weakref
 from collections import Counter
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Iterable
 from contextlib import contextmanager, nullcontext
 from functools import partial, wraps
 from typing import Any
@@ -31,6 +31,7 @@ waits: Counter[str] = Counter()  # host synchronizations, likewise
 memory = {"now": 0, "peak": 0}  # bytes
 _libraries: list[Any] = []  # their kernels are registered while they live
 _thread = threading.local()
+_empty = torch.empty  # before it is patched
 
 
 def why_unavailable() -> str:
@@ -52,7 +53,7 @@ def where() -> str:
 
 
 def is_pretend(x: Any) -> bool:
-    return isinstance(x, Tensor) and x.device.type == NAME
+    return isinstance(x, Tensor) and not (x.is_cpu or x.is_meta)
 
 
 def _count_bytes(size: int) -> None:
@@ -96,13 +97,17 @@ def on_host(x: Any) -> Any:
     if not is_pretend(x):
         return torch.device("cpu") if isinstance(x, torch.device) else x
     storage = _storage_on_host(x.untyped_storage())
-    return aten.empty.memory_format((0,), dtype=x.dtype).set_(storage, x.storage_offset(), x.shape, x.stride())
+    return _empty(0, dtype=x.dtype).set_(storage, x.storage_offset(), x.shape, x.stride())
 
 
-def tensors_in(x: Any) -> list[Tensor]:
-    if isinstance(x, (list, tuple)):
-        return [tensor for each in x for tensor in tensors_in(each)]
-    return [x] if isinstance(x, Tensor) else []
+def tensors_in(arguments: Iterable[Any]) -> list[Tensor]:
+    found = []
+    for x in arguments:
+        if type(x) in (list, tuple):
+            found += tensors_in(x)
+        elif isinstance(x, Tensor):
+            found.append(x)
+    return found
 
 
 def _follow(tensor: Tensor, host: Tensor) -> None:
@@ -152,33 +157,34 @@ def _count(name: str, args: tuple, tensors: list[Tensor]) -> None:
         kernels[where()] += _foreach_kernels(name, args) if name.startswith("_foreach_") else 1
 
 
+def _returned(x: Any, given: dict[int, Tensor]) -> Any:
+    """A result with its tensors on the device; `given` has the arguments by the id of their CPU twins."""
+    if isinstance(x, (list, tuple)):
+        return type(x)([_returned(each, given) for each in x])
+    if not isinstance(x, Tensor):
+        return x
+    return given[id(x)] if id(x) in given else _on_device(x)
+
+
 def _run(op: Any, *args: Any, **kwargs: Any) -> Any:
     """Any operation: the CPU's kernel on the same memory."""
-    name, tensors = op.overloadpacket.__name__, tensors_in([args, list(kwargs.values())])
+    name, tensors = op.overloadpacket.__name__, tensors_in([*args, *kwargs.values()])
     host_args, host_kwargs = on_host(args), {key: on_host(value) for key, value in kwargs.items()}
     _count(name, args, tensors)
-    twins = list(zip(tensors, tensors_in([host_args, list(host_kwargs.values())])))
+    twins = list(zip(tensors, tensors_in([*host_args, *host_kwargs.values()])))
     if not C._should_allow_numbers_as_tensors(name):  # torch hands a scalar operand to Python as a number
         for k, (x, declared) in enumerate(zip(args, op._schema.arguments)):
             if isinstance(x, (int, float)) and isinstance(declared.type, C.TensorType):
                 host_args[k] = torch.tensor(x, dtype=torch.result_type(on_host(tensors[0]), x))
     result = op(*host_args, **host_kwargs)
     given = {id(host): tensor for tensor, host in twins}
-    if op._schema.is_mutable:
+    if op._schema.is_mutable and not name.startswith(("_foreach_", "_fused_")):
         for tensor, host in twins:
             if is_pretend(tensor):
                 _follow(tensor, host)
     if name.startswith("_foreach_") and name.endswith("_"):  # CUDA's kernels do this themselves
         torch.autograd.graph.increment_version(args[0])
-
-    def back(x: Any) -> Any:
-        if isinstance(x, (list, tuple)):
-            return type(x)(map(back, x))
-        if not isinstance(x, Tensor):
-            return x
-        return given[id(x)] if id(x) in given else _on_device(x)
-
-    return back(result)
+    return _returned(result, given)
 
 
 def _copy(source: Tensor, target: Tensor, non_blocking: bool = False) -> Tensor:
