@@ -10,7 +10,7 @@ from .allreduce import ROUNDED
 from .gossip import Gossip
 from ..config import TrainConfig
 from ..core import UserError
-from ..distributed.methods import DiLoCoEngine
+from ..distributed.local_sgd import DiLoCoEngine
 from ..distributed.options import GossipOptions
 from ..distributed.topology import Topology, make_topology
 

@@ -19,18 +19,15 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_leaves
 
 from ..core import UserError
-from .compression import Bf16, Piece, Wire, WireSettings, group_seed, lay_out
+from .compression import Bf16, Piece, Wire, WireSettings, chunks, group_seed, in_chunks, lay_out
+from .devices import has_graphs
+from .sampling import ChangeDetector, dense_stride
 from .topology import Topology
 from .transport import Exchange, MemoryExchange, Pending
 from ..released import Renamed
 from ..torch_patches import storage_uses
 
 # %% ../../nbs/distributed/bucket.ipynb #7a18277e
-def _dense_stride(p: Tensor) -> tuple[int, ...]:
-    "Strides of a parameter, or of its copy if it was cut from a larger tensor and has gaps."
-    return torch.empty_like(p, device="meta").stride()
-
-
 class FlatBucket:
     "Parameters whose weights or gradients travel in one flat tensor."
 
@@ -47,12 +44,13 @@ class FlatBucket:
     ) -> list[Tensor]:  # in the order of `self.params`, with their shapes
         "Parameters, or gradients, as views of a flat tensor."
         places = zip(self.params, self._starts)
-        return [flat[start : start + p.numel()].as_strided(p.shape, _dense_stride(p)) for p, start in places]
+        return [flat[start : start + p.numel()].as_strided(p.shape, dense_stride(p)) for p, start in places]
 
 # %% ../../nbs/distributed/bucket.ipynb #d3089ea7
 def _is_shared(p: Tensor) -> bool:
     "Tell whether somebody else holds the memory of a parameter."
-    return p.is_shared() or storage_uses(p) > storage_uses(torch.nn.Parameter(torch.empty(1)))
+    is_in_shared_memory = p.device.type == "cpu" and p.is_shared()  # always True on a GPU
+    return is_in_shared_memory or storage_uses(p) > storage_uses(torch.nn.Parameter(torch.empty(1)))
 
 
 class FlatParameters(FlatBucket):
@@ -66,41 +64,64 @@ class FlatParameters(FlatBucket):
         self.names, params = [n for n, _ in named], [p for _, p in named]
         self.pieces, size = lay_out(params)
         super().__init__(params, [piece.start for piece in self.pieces])
-        self.flat = torch.zeros(size, device=device)
+        self.flat = torch.zeros(size, dtype=torch.float32, device=device)
         self._places = self.views(self.flat)
+        self._pointers = [place.data_ptr() for place in self._places]
+        may_move = not has_graphs(device)
         for p, place, piece in zip(self.params, self._places, self.pieces):
             place.copy_(p.detach())
-            if p.dtype == torch.float32 and p.numel() and not _is_shared(p):
+            is_plain = p.dtype == torch.float32 and type(p.data) is type(self.flat)  # no tensor subclass
+            if may_move and is_plain and p.numel() and not _is_shared(p):
                 memory = torch.from_dlpack(self.flat[piece.start : piece.start + p.numel()])
                 p.data = memory.as_strided(p.shape, place.stride())
 
     @property
     def padding(self) -> Tensor:
         'Places in `flat` between parameters. int2 has no code for "no change", so what lies there moves like a weight.'
-        between = torch.ones(len(self.flat), dtype=torch.bool)
-        for piece in self.pieces:
-            between[piece.start : piece.start + piece.numel] = False
-        return between.nonzero().flatten().to(self.flat.device)
+        ends = [*self._starts[1:], len(self.flat)]
+        between = [torch.arange(piece.start + piece.numel, end) for piece, end in zip(self.pieces, ends)]
+        return torch.cat(between).to(self.flat.device)
 
     @property
-    def _copied(self) -> list[tuple[Tensor, Tensor]]:
-        "Parameters that lie elsewhere, with their places in the flat tensor."
-        return [(p, place) for p, place in zip(self.params, self._places) if p.data_ptr() != place.data_ptr()]
+    def _copied(self) -> dict[torch.dtype, list[int]]:
+        "The numbers of the parameters that lie elsewhere, by dtype."
+        found = defaultdict(list)
+        for k, (p, pointer) in enumerate(zip(self.params, self._pointers)):
+            if p.data_ptr() != pointer and p.numel():
+                found[p.dtype].append(k)
+        return found
 
     @torch.no_grad()
     def read_weights(self) -> None:
         "Bring the flat tensor up to date."
-        for p, place in self._copied:
-            if p.dtype.itemsize < 4:
-                place.add_(p.float() - place.to(p.dtype).float())  # the change alone: `place` has more bits
+        for dtype, numbers in self._copied.items():
+            if dtype.itemsize < 4:
+                self._read_high_bits(dtype, numbers)
             else:
-                place.copy_(p)
+                torch._foreach_copy_([self._places[k] for k in numbers], [self.params[k] for k in numbers])
+
+    def _read_high_bits(self, dtype: torch.dtype, numbers: list[int]) -> None:
+        "Replace `flat`, rounded to 16 bits, by these parameters. Elsewhere the same is subtracted and added, exactly."
+        rounded, parts = self.flat.to(dtype), chunks(self.flat, on_gpu=1)
+        if dtype == torch.float16:  # parameters of other dtypes may exceed its range
+            rounded.nan_to_num_()
+        for at in parts:
+            self.flat[at].sub_(rounded[at])
+        places = [rounded.as_strided(self._places[k].shape, self._places[k].stride(), self._starts[k]) for k in numbers]
+        torch._foreach_copy_(places, [self.params[k] for k in numbers])
+        for at in parts:
+            self.flat[at].add_(rounded[at])
 
     @torch.no_grad()
     def write_weights(self) -> None:
         "Give the parameters what the flat tensor has."
-        for p, place in self._copied:
-            p.add_(place - p.float()) if p.dtype == torch.float64 else p.copy_(place)
+        for dtype, numbers in self._copied.items():
+            weights, places = [self.params[k].data for k in numbers], [self._places[k] for k in numbers]
+            if dtype == torch.float64:
+                for weight, place in zip(weights, places):
+                    weight.add_(place - weight.float())
+            else:
+                torch._foreach_copy_(weights, places)
 
 # %% ../../nbs/distributed/bucket.ipynb #4a542a55
 class SharingOptimizer(Protocol):
@@ -147,9 +168,6 @@ class SharedMoment:
         self.pending = None
 
 # %% ../../nbs/distributed/bucket.ipynb #1fec86a1
-_SAMPLE = 4096  # places of a bucket
-
-
 class GossipBucket(FlatParameters, Renamed):
     "Flat parameters, the state of their compression, and one exchange at a time."
 
@@ -180,9 +198,7 @@ class GossipBucket(FlatParameters, Renamed):
         self.send_buffer: Tensor | None = None  # the message of the exchange before, whose memory is used again
         self.may_change = False  # whether somebody may change weights while their message is on its way
         self.is_sent_late = False  # when the next forward pass begins, for the loop changes weights after each step
-        self._versions: list[int] = []  # of the weights after the step, as torch counts their changes
-        self._sample = torch.randint(len(self.flat), (_SAMPLE,), generator=torch.Generator().manual_seed(0)).to(device)
-        self._seen: Tensor | None = None  # a sample of the weights after the step
+        self._changes: ChangeDetector | None = None  # of the weights since the step, if they may change
 
     def restart_wire(
         self,
@@ -203,15 +219,20 @@ class GossipBucket(FlatParameters, Renamed):
             return
         pending.wait()
         self.read_weights()
-        step = self.mixing_weight(pending.group, rank)
-        before = None if step == 1 else self.flat.clone()
-        if self.wire.sums and len(pending.group) > 2:
-            mine, total = pending.messages
-            self.flat.add_(total.div_(len(pending.group)).sub_(mine))
-        else:
-            self.wire.mix(self.flat, pending.messages, self.wire_state[pending.group], pending.group.index(rank))
-        if before is not None:
-            self.flat.sub_(before).mul_(step).add_(before)
+        step, me = self.mixing_weight(pending.group, rank), pending.group.index(rank)
+        is_sum = self.wire.sums and len(pending.group) > 2
+        state = [] if is_sum else self.wire_state[pending.group]
+        whole = [(slice(0, len(self.flat)), pending.messages)]
+        for at, messages in whole if step == 1 else in_chunks(self.wire, self.flat, pending.messages):
+            x = self.flat[at]
+            before = None if step == 1 else x.clone()
+            if is_sum:
+                mine, total = messages
+                x.add_(total.div_(len(pending.group)).sub_(mine))
+            else:
+                self.wire.mix(x, messages, state if len(x) == len(self.flat) else [t[at] for t in state], me)
+            if before is not None:
+                x.sub_(before).mul_(step).add_(before)
         self.write_weights()
         if self.moment:
             self.moment.mix(rank, step)
@@ -249,25 +270,16 @@ class GossipBucket(FlatParameters, Renamed):
         "Bring the flat tensor up to date, and remember the weights as they are now."
         self.read_weights()
         if self.may_change:
-            self._versions = [p._version for p in self.params]
-            self._seen = self.flat[self._sample]
+            self._changes = self._changes or ChangeDetector(self.params, self.flat, self._starts)
+            self._changes.note(not self._copied)
 
-    @torch.no_grad()
     def is_changed(
         self,
         is_training: bool,  # whether the next step computes already
     ) -> bool:
         "Tell whether somebody has changed weights since then."
-        if self._seen is None:
-            return False
-        if [p._version for p in self.params] != self._versions:
-            return True
-        if is_training and self.flat.is_cuda:  # to look would have the CPU wait for the GPU
-            return False
-        if any(p.dtype.itemsize < 4 for p in self.params):  # the flat tensor has bits that they lack
-            return False
-        self.read_weights()  # torch counts no changes of `p.data`, nor of a numpy array
-        return not torch.equal(self.flat[self._sample], self._seen)
+        step = self.steps if is_training else None
+        return self._changes is not None and self._changes.is_changed(not self._copied, step)
 
     def state_dict(self) -> dict:
         "All state of the bucket but its weights, which are the model's."

@@ -9,9 +9,9 @@ __all__ = ['BLOCK', 'CHUNK', 'WIRES', 'Piece', 'lay_out', 'in_memory_order', 'Wi
 # %% ../../nbs/distributed/compression.ipynb #fe86571f
 import math
 import zlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cache, cached_property
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -73,9 +73,13 @@ def _reuse(out: Tensor | None, n: int, dtype: torch.dtype, like: Tensor) -> Tens
     fits = out is not None and out.shape == (n,) and out.dtype == dtype
     return out if fits else torch.empty(n, dtype=dtype, device=like.device)
 
-
-def _chunks(x: Tensor) -> list[slice]:
-    size = CHUNK if x.device.type == "cpu" else max(len(x), 1)
+# %% ../../nbs/distributed/compression.ipynb #afd4e7b2
+def chunks(
+    x: Tensor,  # (size,)
+    on_gpu: int = 2,  # number of chunks there
+) -> list[slice]:  # of whole blocks
+    "Divide a flat tensor."
+    size = CHUNK if x.device.type == "cpu" else max(math.ceil(len(x) / BLOCK / on_gpu), 1) * BLOCK
     return [slice(a, a + size) for a in range(0, len(x), size)]
 
 # %% ../../nbs/distributed/compression.ipynb #7f265844
@@ -105,6 +109,7 @@ class Wire(Renamed):
     pairs_only = False  # whether groups of more than two are refused
     changes_only = False  # whether a message holds part of a change, so that weights cannot be mixed by it
     error_feedback = 1.0  # share of what messages leave out that error feedback adds to the next one
+    _is_blockwise = True  # whether blocks are independent; not inherited, so that subclasses get whole tensors
 
     def __init__(
         self,
@@ -130,7 +135,7 @@ class Wire(Renamed):
         out: Tensor | None = None,  # an old message, whose memory is used again if it fits
     ) -> Tensor:  # (n,), the same n on all members; for fp32 x itself, which must be mixed before it changes
         "This worker's message."
-        return x if self.dtype == torch.float32 else _reuse(out, len(x), self.dtype, x).copy_(x)
+        return x if self.dtype == torch.float32 else self._new_message(x, out).copy_(x)
 
     @torch.no_grad()
     def mix(
@@ -141,10 +146,14 @@ class Wire(Renamed):
         me: int,  # place in the group
     ) -> None:
         "Move towards the members' mean, by the mean difference of their messages to the own one."
-        for at in _chunks(x):
-            mine = messages[me][at].float()
-            moves = [theirs[at].float() - mine for j, theirs in enumerate(messages) if j != me]
-            x[at].add_(sum(moves[1:], moves[0]), alpha=1 / len(messages))
+        first, *others = (theirs for j, theirs in enumerate(messages) if j != me)
+        for at in chunks(x, 4 if others else 2):
+            mine = messages[me][at]
+            move = first[at].to(torch.float32, copy=True).sub_(mine)
+            for theirs in others:
+                move += theirs[at].to(torch.float32, copy=True).sub_(mine)
+            x[at].add_(move, alpha=1 / len(messages))
+            del move  # before the next one is allocated
 
     @torch.no_grad()
     def add(
@@ -155,6 +164,16 @@ class Wire(Renamed):
     ) -> None:
         "Add what a message carries, without any memory of earlier ones."
         total.add_(message, alpha=share)
+
+    def _chunks(self, x: Tensor, on_gpu: int = 2) -> list[slice]:
+        return chunks(x, on_gpu) if vars(type(self)).get("_is_blockwise") else [slice(0, len(x))]
+
+    def _new_message(self, x: Tensor, out: Tensor | None) -> Tensor:
+        return _reuse(out, len(x), self.dtype, x)
+
+    def _sections(self, message: Tensor, at: slice) -> list[Tensor]:
+        "Views of a message whose concatenation is the message of one chunk."
+        return [message[at]]
 
 # %% ../../nbs/distributed/compression.ipynb #8f0d888d
 def group_seed(
@@ -169,6 +188,7 @@ class Bf16(Wire):
 
     dtype = torch.bfloat16
     sums = False  # a sum of bf16 would be rounded on the way
+    _is_blockwise = True
 
 # %% ../../nbs/distributed/compression.ipynb #49965938
 class _Kernels(NamedTuple):
@@ -178,9 +198,24 @@ class _Kernels(NamedTuple):
     mix: Callable
 
 
+@cache
+def _least_scale(device: torch.device) -> Tensor:  # (1,) float32
+    return torch.full((1,), 1e-30, dtype=torch.float32, device=device)
+
+
 def _positive(scales: Tensor) -> Tensor:
     "Scales to divide by: a block without any change has scale 0."
-    return scales.float().clamp_min_(1e-30)
+    return torch.maximum(scales, _least_scale(scales.device))
+
+
+def _blocks(at: slice) -> slice:
+    return slice(at.start // BLOCK, at.stop // BLOCK)
+
+
+@cache
+def _shifts(bits: int, device: torch.device) -> Tensor:  # (8 / bits, 1) uint8
+    "Positions of the codes in a byte."
+    return torch.arange(0, 8, bits, dtype=torch.uint8)[:, None].to(device)
 
 
 def _rows(flat: Tensor) -> np.ndarray:  # (blocks, BLOCK), the same memory
@@ -228,14 +263,21 @@ class Quantized(Wire):
         codes = len(message) // (width + 2) * width
         return message[:codes].view(-1, width), message[codes:].view(torch.bfloat16).view(-1, 1)
 
+    def _new_message(self, x: Tensor, out: Tensor | None) -> Tensor:
+        return _reuse(out, len(x) // BLOCK * (BLOCK * self.bits // 8 + 2), torch.uint8, x)
+
+    def _sections(self, message: Tensor, at: slice) -> list[Tensor]:
+        return [part[_blocks(at)].view(torch.uint8).view(-1) for part in self._parts(message)]
+
     @torch.no_grad()
     def encode(self, x: Tensor, state: list[Tensor], me: int, out: Tensor | None = None) -> Tensor:
-        message = _reuse(out, len(x) // BLOCK * (BLOCK * self.bits // 8 + 2), torch.uint8, x)
+        message = self._new_message(x, out)
         codes, scales = self._parts(message)
         if x.device.type == "cpu" and (kernels := self._cpu_kernels()):
             kernels.encode(_rows(x), _rows(state[me]), codes.numpy(), _bits_of(scales))
         else:
-            self.encode_in_operations(x, state[me], codes, scales)
+            for at in self._chunks(x):
+                self.encode_in_operations(x[at], state[me][at], codes[_blocks(at)], scales[_blocks(at)])
         return message
 
     def encode_in_operations(
@@ -250,9 +292,13 @@ class Quantized(Wire):
         scales.copy_(self.scale(change))
         scale = _positive(scales)
         self.snap(change.div_(scale))
-        places = (change + self.middle).chunk(8 // self.bits, dim=1)
-        codes.copy_(sum(part * 2 ** (self.bits * k) for k, part in enumerate(places)))
         known.view(-1, BLOCK).addcmul_(change, scale)
+        packed = change.add_(self.middle)
+        for shift in (4, 2, 1):  # fold the upper half of a block into the high bits of the lower half
+            if shift >= self.bits:
+                low, high = packed.chunk(2, dim=1)
+                packed = low.add_(high, alpha=2**shift)
+        codes.copy_(packed)
 
     @torch.no_grad()
     def mix(self, x: Tensor, messages: list[Tensor], state: list[Tensor], me: int) -> None:
@@ -266,16 +312,29 @@ class Quantized(Wire):
         if x.device.type == "cpu" and (kernels := self._cpu_kernels()):
             kernels.mix(_rows(x), _rows(mine), _rows(theirs), codes.numpy(), _bits_of(scales), np.float32(share))
         else:
-            self.mix_in_operations(x, mine, theirs, codes, scales, share)
+            for at in self._chunks(x):
+                self.mix_in_operations(x[at], mine[at], theirs[at], codes[_blocks(at)], scales[_blocks(at)], share)
 
     @torch.no_grad()
     def add(self, total: Tensor, message: Tensor, share: float) -> None:
         codes, scales = self._parts(message)
-        chunks = _chunks(total)
-        nothing, carried = (torch.zeros_like(total[chunks[0]]) for _ in range(2))
-        for at in chunks:
-            x, rows = total[at], slice(at.start // BLOCK, at.stop // BLOCK)
+        if total.device.type != "cpu" and type(self).mix_in_operations is Quantized.mix_in_operations:
+            for at in chunks(total):
+                rows = _blocks(at)
+                total[at].add_(self._values(codes[rows]).mul_(_positive(scales[rows])).view(-1), alpha=share)
+            return
+        parts = chunks(total)
+        nothing, carried = (torch.zeros_like(total[parts[0]]) for _ in range(2))
+        for at in parts:
+            x, rows = total[at], _blocks(at)
             self._take(x, nothing[: len(x)], carried[: len(x)].zero_(), codes[rows], scales[rows], share)
+
+    def _values(self, codes: Tensor) -> Tensor:  # (blocks, bytes) uint8 -> (blocks, BLOCK) float32
+        "What codes stand for, in units of their scale."
+        if self.bits < 8:
+            codes = (codes[:, None] >> _shifts(self.bits, codes.device)).bitwise_and_(2**self.bits - 1)
+        codes = codes.reshape(-1, BLOCK)
+        return torch.sub(codes, self.middle, out=torch.empty_like(codes, dtype=torch.float32))
 
     def mix_in_operations(
         self,
@@ -287,9 +346,9 @@ class Quantized(Wire):
         share: float,  # of the difference to take up
     ) -> None:
         "Mix with tensor operations, as on a GPU."
-        places = [codes >> self.bits * k & 2**self.bits - 1 for k in range(8 // self.bits)]
-        theirs.view(-1, BLOCK).addcmul_(torch.cat(places, 1).float().sub_(self.middle), _positive(scales))
-        x.add_(theirs - mine, alpha=share)
+        values = self._values(codes)
+        theirs.view(-1, BLOCK).addcmul_(values, _positive(scales))
+        x.add_(torch.sub(theirs, mine, out=values.view(-1)), alpha=share)
 
 # %% ../../nbs/distributed/compression.ipynb #10af254f
 def _compiled(bits: int, middle: float, levels: int | None) -> _Kernels:
@@ -305,7 +364,7 @@ class _Linear(Quantized):
     levels: int  # steps up, and down
 
     def scale(self, change: Tensor) -> Tensor:
-        return change.abs().amax(1, keepdim=True).div_(self.levels)
+        return torch.linalg.vector_norm(change, math.inf, dim=1, keepdim=True).div_(self.levels)
 
     def snap(self, change: Tensor) -> Tensor:
         return change.round_()
@@ -320,6 +379,7 @@ class Int8(_Linear):
     bits = 8
     levels = 127
     middle = 128.0
+    _is_blockwise = True
 
 # %% ../../nbs/distributed/compression.ipynb #0ad88376
 class Int4(_Linear):
@@ -328,6 +388,7 @@ class Int4(_Linear):
     bits = 4
     levels = 7
     middle = 8.0
+    _is_blockwise = True
 
 # %% ../../nbs/distributed/compression.ipynb #f19fb2a1
 class Int2(Quantized):
@@ -335,17 +396,51 @@ class Int2(Quantized):
 
     bits = 2
     middle = 1.5
+    _is_blockwise = True
 
     def scale(self, change: Tensor) -> Tensor:
         # For normally distributed changes the best unit is their standard deviation (Max 1960): 1.25 times their mean
         # size. That is safe where a few large values stand out, too: the error stays smaller than the change.
-        return change.abs().mean(1, keepdim=True).mul_(1.25)
+        return torch.linalg.vector_norm(change, 1, dim=1, keepdim=True).mul_(1.25 / BLOCK)
 
     def snap(self, change: Tensor) -> Tensor:
         return change.floor_().clamp_(-2, 1).add_(0.5)
 
     def _cpu_kernels(self) -> _Kernels | None:
         return _compiled(self.bits, self.middle, None) if self._rounds_as(Int2) else None
+
+# %% ../../nbs/distributed/compression.ipynb #b45ded30
+def in_chunks(
+    wire: Wire,  # of the messages
+    x: Tensor,  # (size,), laid out as what they carry
+    messages: list[Tensor],  # by `encode`
+) -> Iterator[tuple[slice, list[Tensor]]]:
+    "Each chunk of `x`, with the messages of that chunk alone."
+    parts = wire._chunks(x, on_gpu=4)
+    for at in parts:
+        sections = [wire._sections(message, at) if len(parts) > 1 else [message] for message in messages]
+        yield at, [torch.cat(views) if len(views) > 1 else views[0] for views in sections]
+
+
+@torch.no_grad()
+def encode_change(
+    wire: Wire,  # of the message
+    change: Tensor,  # (size,) float32; overwritten by what the message leaves out
+    out: Tensor | None = None,  # as for `encode`
+) -> Tensor:
+    "The message of a change, without any memory of earlier ones."
+    parts = wire._chunks(change, on_gpu=4)
+    message = wire._new_message(change, out) if len(parts) > 1 else None
+    for at in parts:
+        part = wire.encode(change[at], [torch.zeros_like(change[at])], 0)
+        if message is None:
+            message = part = part.clone()  # it may be `change` itself
+        else:
+            for target, source in zip(wire._sections(message, at), wire._sections(part, slice(0, len(change)))):
+                target.copy_(source)
+        wire.add(change[at], part, -1.0)
+    assert message is not None
+    return message
 
 # %% ../../nbs/distributed/compression.ipynb #59da6d61
 class LowRank(Wire):

@@ -14,6 +14,7 @@ from torch import Tensor, nn
 
 from ..core import UserError
 from .bucket import GossipBucket, fill_buckets
+from .compression import Wire, encode_change, in_chunks
 from .data_parallel import GossipDataParallel
 from .engine import GossipEngine
 
@@ -35,9 +36,16 @@ class DiLoCoEngine(GossipEngine):
 
     def begin_exchanges(self, bucket: GossipBucket, reference: Tensor | None = None, groups: Any = None) -> None:
         shared = bucket.flat if reference is None else reference
-        bucket.memory = {"shared": shared.clone()} | {
-            name: torch.zeros_like(shared) for name in ("momentum", "left out")
-        }
+        bucket.memory = {"shared": shared.clone()}
+        self._fit_memory(bucket)
+
+    def _fit_memory(self, bucket: GossipBucket) -> None:
+        "Keep a momentum and an error feedback only if they are used. A loaded state may have others."
+        for name, is_used in (("momentum", self.options.outer_momentum), ("left out", type(bucket.wire) is not Wire)):
+            if not is_used:
+                bucket.memory.pop(name, None)
+            elif name not in bucket.memory:
+                bucket.memory[name] = torch.zeros_like(bucket.flat)
 
     def is_due(self, bucket: GossipBucket) -> bool:
         return self.workers.models > 1 and bucket.steps % self.options.sync_every == bucket.phase
@@ -50,33 +58,47 @@ class DiLoCoEngine(GossipEngine):
         if not bucket.pending or age < self.options.overlap:
             return
         bucket.pending.wait()
-        change, memory, options = self._mean_change(bucket, bucket.pending.messages), bucket.memory, self.options
-        memory["momentum"].mul_(options.outer_momentum).add_(change)
-        memory["shared"].sub_(change.add_(memory["momentum"], alpha=options.outer_momentum), alpha=options.outer_lr)
         bucket.read_weights()
-        bucket.flat.lerp_(memory["shared"], 0.5) if options.overlap else bucket.flat.copy_(memory["shared"])
+        self._fit_memory(bucket)
+        for at, messages in in_chunks(bucket.wire, bucket.flat, bucket.pending.messages):
+            self._outer_step(bucket, at, self._mean_change(bucket.wire, bucket.flat[at], messages))
         bucket.write_weights()
         bucket.pending = None
 
-    def _mean_change(self, bucket: GossipBucket, messages: list[Tensor]) -> Tensor:
+    def _outer_step(self, bucket: GossipBucket, at: slice, change: Tensor) -> None:
+        "Nesterov's step for one chunk of the weights."
+        options, shared = self.options, bucket.memory["shared"][at]
+        if options.outer_momentum:
+            momentum = bucket.memory["momentum"][at].mul_(options.outer_momentum).add_(change)
+            change.add_(momentum, alpha=options.outer_momentum)
+        shared.sub_(change, alpha=options.outer_lr)
+        bucket.flat[at].lerp_(shared, 0.5) if options.overlap else bucket.flat[at].copy_(shared)
+
+    def _mean_change(self, wire: Wire, like: Tensor, messages: list[Tensor]) -> Tensor:
         "The mean of the messages that have arrived."
         n = self.workers.models
-        if bucket.wire.sums and n > 2:
+        if wire.sums and n > 2:
             return messages[1].div_(n)
-        total = torch.zeros_like(bucket.flat)
+        total = torch.zeros_like(like)
         for message in messages:
-            bucket.wire.add(total, message, 1 / n)
+            wire.add(total, message, 1 / n)
         return total
+
+    def _encode(self, bucket: GossipBucket) -> Tensor:
+        "The message of the change since the latest outer step, in the memory of the one before."
+        self._fit_memory(bucket)
+        shared, left_out = bucket.memory["shared"], bucket.memory.get("left out")
+        if left_out is None:
+            return torch.sub(shared, bucket.flat, out=bucket.send_buffer)
+        change = left_out.mul_(bucket.wire.error_feedback).add_(shared).sub_(bucket.flat)
+        return encode_change(bucket.wire, change, bucket.send_buffer)
 
     def send(self, bucket: GossipBucket) -> None:
         "Start to exchange the change since the latest outer step, if the bucket's phase has come."
         if not self.algorithm.is_due(bucket):
             return
         bucket.note_weights()
-        change = bucket.wire.error_feedback * bucket.memory["left out"] + bucket.memory["shared"] - bucket.flat
-        message = bucket.wire.encode(change, [torch.zeros_like(change)], 0)
-        bucket.wire.add(left_out := change.clone(), message, -1.0)
-        bucket.memory["left out"] = left_out
+        message = bucket.send_buffer = self._encode(bucket)
         bucket.pending = bucket.exchange.start(
             message, self.topology.peers(self.workers.model_rank, 0), bucket.channel, bucket.wire.sums
         )

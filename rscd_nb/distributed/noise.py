@@ -6,7 +6,8 @@
 __all__ = []
 
 # %% ../../nbs/distributed/noise.ipynb #3a7a8176
-from collections.abc import Callable, Iterable, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Sequence
 from functools import cache
 from typing import Any
 
@@ -14,25 +15,30 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from .devices import is_gpu
+from .sampling import Sampler, run_limit, runs_of
+
 # %% ../../nbs/distributed/noise.ipynb #9bcd61e9
 _SAMPLE = 1024  # places of a weight
 _MEAN, _RATIO = 0.9, 0.95  # how long the mean gradient, and the products with it, are remembered
 
 
 @cache
-def _places(size: int, device: torch.device) -> Tensor:  # (_SAMPLE,)
+def _places(size: int) -> Tensor:  # (_SAMPLE,)
     "Places in a tensor, the same on all workers and in every run."
-    return torch.randint(size, (_SAMPLE,), generator=torch.Generator().manual_seed(size)).to(device)
+    return torch.randint(size, (_SAMPLE,), generator=torch.Generator().manual_seed(size))
 
 
-def _sample(
-    gradient: Tensor | None,  # None: no gradient in this step
-    weight: Tensor,  # that it is of
-) -> Tensor:  # (_SAMPLE,), with the expected squared length of the gradient
-    if gradient is None or gradient.is_sparse:
-        return torch.zeros(_SAMPLE, device=weight.device)
-    places = _places(gradient.numel(), gradient.device)
-    return gradient.detach().take(places).float() * (gradient.numel() / _SAMPLE) ** 0.5
+class _GradientSampler:
+    "Samples of gradients, scaled to have their expected squared length."
+
+    def __init__(self, sizes: list[int], device: torch.device) -> None:
+        self.sizes, self._sampler = sizes, Sampler([_places(size) for size in sizes], device)
+        self._scales = torch.tensor([[(size / _SAMPLE) ** 0.5] for size in sizes], dtype=torch.float32).to(device)
+
+    def __call__(self, weights: Sequence[Tensor]) -> Tensor:  # (weights, _SAMPLE); zeros without a dense gradient
+        gradients = [None if p.grad is None or p.grad.is_sparse else p.grad for p in weights]
+        return self._sampler(gradients).view(-1, _SAMPLE).mul_(self._scales)
 
 
 class GradientNoise:
@@ -46,6 +52,8 @@ class GradientNoise:
         self.steps = 0  # in which gradients were seen
         self.mean: Tensor | None = None  # (weights, _SAMPLE), of sampled gradients
         self.products: Tensor | None = None  # (2,), of the gradient with that mean, and with itself
+        self._sampler: _GradientSampler | None = None
+        self._kept: Tensor | None = None  # computed once for each observation
 
     @torch.no_grad()
     def observe(
@@ -55,16 +63,20 @@ class GradientNoise:
     ) -> None:
         "Look at the gradients of a step."
         weights = [p for p in weights if p.numel()]
-        gradients = torch.stack([_sample(p.grad, p) for p in weights])
+        sizes = [p.numel() for p in weights]
+        if self._sampler is None or self._sampler.sizes != sizes:
+            self._sampler = _GradientSampler(sizes, weights[0].device)
+        gradients, self._kept = self._sampler(weights), None
         if loss_scale is not None:
             gradients /= loss_scale
-        gradients = torch.where(gradients.square().sum().isfinite(), gradients, 0.0)  # overflown ones tell nothing
+        square = gradients.square().sum()
+        gradients = gradients.where(square < torch.inf, 0.0)  # overflown ones tell nothing
         if self.mean is None or self.products is None or self.mean.shape != gradients.shape:
             self.steps, self.mean = 0, torch.zeros_like(gradients)
             self.products = torch.zeros(2, device=gradients.device)
         if self.steps:
             signal = (gradients * self.mean).sum() / (1 - _MEAN**self.steps)
-            self.products.mul_(_RATIO).add_(torch.stack([signal, gradients.square().sum()]))
+            self.products.mul_(_RATIO).add_(torch.stack([signal, square.nan_to_num(0.0, 0.0)]))
         self.mean.lerp_(gradients, 1 - _MEAN)
         self.steps += 1
 
@@ -73,8 +85,10 @@ class GradientNoise:
         "The share of the squared length that the mean keeps; 1 while too little was seen."
         if self.products is None:
             return torch.ones(())
-        signal, both = self.products
-        return 1 / self.workers + (1 - 1 / self.workers) * (signal / both).nan_to_num(1.0).clamp(0, 1)
+        if self._kept is None:
+            signal, both = self.products
+            self._kept = 1 / self.workers + (1 - 1 / self.workers) * (signal / both).nan_to_num(1.0).clamp(0, 1)
+        return self._kept
 
     def state_dict(self) -> dict[str, Any]:
         "What was seen so far."
@@ -86,7 +100,7 @@ class GradientNoise:
         device: torch.device,  # of the gradients
     ) -> None:
         "Go on from a saved state."
-        self.steps = state["steps"]
+        self.steps, self._kept = state["steps"], None
         self.mean, self.products = (
             t if t is None else t.to(device, copy=True) for t in (state["mean"], state["products"])
         )
@@ -102,32 +116,68 @@ _MEMORIES: dict[str, Callable[[dict[str, Any]], float | None]] = {  # of squares
 _WITH_L2 = (torch.optim.Adam, torch.optim.NAdam, torch.optim.RAdam, torch.optim.RMSprop, torch.optim.Adagrad)
 
 
-def _as_squared(optimizer: Optimizer, group: dict[str, Any], held: list[Any], scale: Tensor | None) -> list[Tensor]:
-    "The gradients as the optimizer squares them: with the L2 penalty, unless weight decay is decoupled."
+def _penalty(optimizer: Optimizer, group: dict[str, Any]) -> float:
+    "The multiple of the weights that an optimizer adds to gradients before it squares them."
     if not (isinstance(optimizer, _WITH_L2) and group.get("weight_decay")) or group.get("decoupled_weight_decay"):
-        return [p.grad for p in held]
-    penalty = -group["weight_decay"] if group.get("maximize") else group["weight_decay"]
-    return [p.grad.add(p if scale is None else p * scale, alpha=penalty) for p in held]
+        return 0.0
+    return -group["weight_decay"] if group.get("maximize") else group["weight_decay"]
 
 
-def _squares(
-    optimizer: Optimizer, weights: set[int], scale: Tensor | None
-) -> Iterable[tuple[float, list[Tensor], list[Tensor]]]:
-    "By group: how long squares are remembered, their mean, and the gradients. Only of these weights, by id."
+_Row = tuple[Tensor, Tensor, Tensor]  # a sum of squares, the gradient, the weight
+
+
+def _squares(optimizer: Optimizer, weights: set[int]) -> dict[tuple[float, float], list[_Row]]:
+    "The squares of these weights, given by id. The keys are their decay and the L2 penalty."
+    found = defaultdict(list)
     for group in optimizer.param_groups:
+        held = [p for p in group["params"] if id(p) in weights and p.grad is not None and not p.grad.is_sparse]
+        states = [optimizer.state.get(p, {}) for p in held]
         for name, decay_of in _MEMORIES.items():
-            held = [p for p in group["params"] if id(p) in weights and p.grad is not None and not p.grad.is_sparse]
-            held = [p for p in held if isinstance(optimizer.state.get(p, {}).get(name), Tensor)]
-            if held and (decay := decay_of(group)):
-                yield decay, [optimizer.state[p][name] for p in held], _as_squared(optimizer, group, held, scale)
+            rows = [(state[name], p.grad, p) for p, state in zip(held, states) if isinstance(state.get(name), Tensor)]
+            if rows and (decay := decay_of(group)):
+                found[decay, _penalty(optimizer, group)] += rows
+    return found
 
 
-def _subtract_squares(sums: list[Tensor], gradients: list[Tensor], factor: Tensor) -> None:
-    "Take a multiple of the gradients' squares out of tensors."
-    if factor.device.type == "cpu":
-        torch._foreach_addcmul_(sums, gradients, gradients, value=-factor.item())
-    else:  # without waiting for the number
-        torch._foreach_addcmul_(sums, torch._foreach_mul(gradients, factor), gradients, value=-1)
+def _subtract_on_cpu(rows: list[_Row], factor: float, penalty: float, scale: Tensor | None) -> None:
+    "Subtract a multiple of the squared gradients, in one pass over memory."
+    for squares, gradient, p in reversed(rows):  # the optimizer begins with what is still in the cache
+        if penalty:
+            gradient = gradient.add(p if scale is None else p * scale, alpha=penalty)
+        squares.addcmul_(gradient, gradient, value=-factor)
+
+
+_LEAST_IN_BF16 = 6 * 2**-8  # share of a square that stays: five roundings must not make the second moment negative
+_INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}  # by size
+
+
+def _subtract_run(
+    rows: list[_Row], factor: Tensor, penalty: float, scale: Tensor | None, overflown: Tensor | None
+) -> None:
+    "Subtract a multiple of the squared gradients of one dtype, without reading a number from their device."
+    squares, gradients, weights = map(list, zip(*rows))
+    dtype, root = gradients[0].dtype, factor.sqrt()  # `_foreach` operations are fused only if all dtypes are equal
+    if penalty:
+        scaled = torch._foreach_mul(weights, penalty)
+        if scale is not None:
+            torch._foreach_mul_(scaled, scale.reshape(()).to(dtype))
+        torch._foreach_add_(scaled, gradients)
+        torch._foreach_mul_(scaled, root.to(dtype))
+    else:
+        scaled = torch._foreach_mul(gradients, root.to(dtype))
+    if overflown is not None:  # as floats, inf times 0 would be NaN
+        integer = _INTEGERS[dtype.itemsize]
+        torch._foreach_mul_([t.view(integer) for t in scaled], (overflown.reshape(()) == 0).to(integer))
+    torch._foreach_addcmul_(squares, scaled, scaled, value=-1)
+
+
+def _in_runs(rows: list[_Row]) -> list[list[_Row]]:
+    "Runs whose temporaries are bounded. A gradient that is larger than a run is halved."
+    limit, cut = run_limit([row[1] for row in rows]), []
+    for row in rows:
+        is_large = row[1].ndim and row[1].numel() * row[1].element_size() > limit
+        cut += zip(*(t.chunk(2) for t in row)) if is_large else [row]
+    return [[cut[k] for k in run] for run in runs_of([row[1] for row in cut], limit)]
 
 
 def remembers_squares(
@@ -153,17 +203,20 @@ def remove_noise(
 ) -> bool:  # whether there was something to do
     "Have an optimizer remember squares as short as those of the mean gradient."
     overflown, scale = getattr(optimizer, "found_inf", None), getattr(optimizer, "grad_scale", None)  # of GradScaler
-    if overflown is not None and float(overflown):  # a fused optimizer leaves this step out by itself
-        return False
-    found = False
-    for decay, sums, gradients in _squares(optimizer, weights, None if after_step else scale):
-        found = True
-        factor = 1 - kept if decay == 1 else (1 - kept) * (1 - decay) / (1 if after_step else decay)
-        if scale is not None and not after_step:  # and divides gradients by their scale
+    scale = None if after_step else scale
+    found = _squares(optimizer, weights)
+    for (decay, penalty), rows in found.items():
+        device = rows[0][1].device
+        is_rounded = is_gpu(device) and any(row[1].dtype == torch.bfloat16 for row in rows)
+        noise = 1 - (kept.clamp_min(_LEAST_IN_BF16) if is_rounded else kept)
+        factor = noise if decay == 1 else noise * (1 - decay) / (1 if after_step else decay)
+        if scale is not None:  # a fused optimizer divides gradients by their scale
             factor = factor / scale.to(factor.device).square()
-        _subtract_squares(sums, gradients, factor)
-        if after_step and (real := [t for t in sums if not t.is_complex()]):
-            torch._foreach_clamp_min_(real, 0.0)  # the L2 penalty was that of the weights before the step
-        if after_step:
-            torch._foreach_clamp_min_(sums, 0.0)
-    return found
+        if is_gpu(device):
+            for run in _in_runs(rows):
+                _subtract_run(run, factor.reshape(()).to(device), penalty, scale, overflown)
+        elif overflown is None or not overflown:  # and leaves out a step whose gradients have overflown
+            _subtract_on_cpu(rows, factor.item(), penalty, scale)
+        if after_step:  # the L2 penalty was that of the weights before the step
+            torch._foreach_clamp_min_([row[0] for row in rows], 0.0)
+    return bool(found)

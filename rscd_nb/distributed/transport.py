@@ -19,6 +19,7 @@ from torch import Tensor
 from torch.profiler import record_function
 
 from ..core import UserError
+from .devices import is_gpu, pinned_like
 from .process_group import World, gather, message_timeout
 from .topology import Topology
 
@@ -73,8 +74,8 @@ def swap(
 ) -> list:  # handles, to be waited for once each
     "Start to exchange tensors with a peer."
     backend = backend_for(mine.device, group)
-    staged = mine.is_cuda and backend == "gloo"
-    out, arrived = (torch.empty_like(t, device="cpu", pin_memory=True) if staged else t for t in (mine, theirs))
+    staged = is_gpu(mine.device) and backend == "gloo"
+    out, arrived = (pinned_like(t) if staged else t for t in (mine, theirs))
     if staged:
         out.copy_(mine)
     receive, send = dist.P2POp(dist.irecv, arrived, peer, group, tag), dist.P2POp(dist.isend, out, peer, group, tag)
@@ -83,14 +84,20 @@ def swap(
     return [_Staged(works, arrived, theirs)] if staged else works
 
 # %% ../../nbs/distributed/transport.ipynb #8fa4d86d
-def _share(message: Tensor, group: tuple[int, ...], process_group: dist.ProcessGroup | None, summed: bool) -> Pending:
+def _share(
+    message: Tensor,
+    group: tuple[int, ...],
+    process_group: dist.ProcessGroup | None,
+    summed: bool,
+    room: list[Tensor],  # for the sum, or for the message of each member
+) -> Pending:
     "Start to sum or gather the messages of a group of three or more."
     n, m = message.numel(), len(group)
     if summed:
-        messages = [message, message.clone()]
+        messages = [message, room[0].copy_(message)]
         works, sent = [dist.all_reduce(messages[1], group=process_group, async_op=True)], n * 2 * (m - 1) // m
     else:
-        messages = [torch.empty_like(message) for _ in group]
+        messages = room
         works, sent = [dist.all_gather(messages, message, group=process_group, async_op=True)], n * (m - 1)
     return Pending(group, messages, works, sent * message.element_size())
 
@@ -142,7 +149,7 @@ class Exchange:
             self._channels = [new_group(everyone)] * channels
             # Connects all: a pair alone must not be the first to use it.
             dist.all_reduce(torch.zeros(1, device=world.device), group=self._channels[0])
-        self._received: dict[int, Tensor] = {}  # by channel: new memory costs more time than old
+        self._received: dict[int, list[Tensor]] = {}  # by channel: new memory costs more time than old
 
     def start(
         self,
@@ -152,15 +159,19 @@ class Exchange:
         summed: bool = False,  # True if the sum of the messages will do
     ) -> Pending:  # what arrives from a peer lies in memory that the channel's next exchange uses again
         "Start a message to the other members of a group."
+        room = self._room(message, channel, len(group) if len(group) > 2 and not summed else 1)
         if len(group) > 2:
-            return _share(message, group, self._groups[group], summed)
-        me = group.index(self.rank)
-        old = self._received.get(channel)
-        fits = old is not None and (old.shape, old.dtype) == (message.shape, message.dtype)
-        theirs = self._received[channel] = old if fits else torch.empty_like(message)
+            return _share(message, group, self._groups[group], summed, room)
+        me, theirs = group.index(self.rank), room[0]
         works = swap(message, theirs, self._ranks[group[1 - me]], self._channels[channel], channel)
         messages = [message, theirs] if me == 0 else [theirs, message]
         return Pending(group, messages, works, message.numel() * message.element_size())
+
+    def _room(self, like: Tensor, channel: int, number: int) -> list[Tensor]:
+        "Memory for so many messages: that of the channel's earlier exchanges, where it fits."
+        room = [t for t in self._received.get(channel, []) if (t.shape, t.dtype) == (like.shape, like.dtype)]
+        self._received[channel] = room + [torch.empty_like(like) for _ in range(number - len(room))]
+        return self._received[channel][:number]
 
     def close(self) -> None:
         "Hang up, when all workers have come here: nobody hangs up on a peer that still listens."
@@ -385,7 +396,6 @@ class MachineExchange(Exchange):
         world = World(machine.model_rank, n, machine.model_rank, n, machine.device)
         super().__init__(topology, world, machine.timeout, channels, ranks=machine.firsts)
         self.machine = machine
-        self._passed_on: dict[int, list[Tensor]] = {}  # by channel: memory that is used again
 
     def start(self, message: Tensor, group: tuple[int, ...], channel: int = 0, summed: bool = False) -> Pending:
         "Start a message to the other machines of a group."
@@ -402,8 +412,6 @@ class MachineExchange(Exchange):
         "The own message, with room for the others', or for the sum."
         is_sum = summed and len(group) > 2
         number = 1 if is_sum else len(group) - 1
-        room = self._passed_on.get(channel, [])
-        if [(t.shape, t.dtype) for t in room] != [(message.shape, message.dtype)] * number:
-            room = self._passed_on[channel] = [torch.empty_like(message) for _ in range(number)]
+        room = self._room(message, channel, number)
         me = 0 if is_sum else group.index(self.machine.model_rank)
         return [*room[:me], message, *room[me:]]
