@@ -11,30 +11,27 @@ import math
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
 from functools import cache
-from inspect import signature, unwrap
+from inspect import unwrap
 from statistics import median_high
 from typing import Any
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakSet
 
 import torch
 import torch.distributed as dist
 from loguru import logger
 from torch import Tensor, optim
 from torch.optim import Optimizer
+from torch.utils._pytree import tree_leaves
 
 from .buffers import Buffers
 from .collectives import BackwardPasses, GradientMean
-from .noise import finds_squares, remembers_squares
 from .process_group import gather
 from .workers import Workers
 from ..torch_patches import latest_scaler
 
 # %% ../../nbs/distributed/loop_check.ipynb #b50b3443
-_LINEAR = (optim.SGD, optim.ASGD)  # in the gradient
-_NEED_ALL = {"LBFGS", "ZeroRedundancyOptimizer"}  # the gradient of all workers, whether noise matters or not
-_CORRECTED = (optim.Adam, optim.AdamW, optim.NAdam, optim.RAdam, optim.RMSprop, optim.Adagrad)
+_FITTING = (optim.SGD, optim.ASGD, optim.Adam, optim.AdamW, optim.NAdam, optim.RAdam, optim.RMSprop, optim.Adagrad)
 
 
 def shares_moment(optimizer: Optimizer) -> bool:
@@ -42,18 +39,16 @@ def shares_moment(optimizer: Optimizer) -> bool:
     return callable(getattr(optimizer, "shared", None))
 
 
-def needs_all(optimizer: Optimizer) -> bool:
-    "Tell whether an optimizer must have the same gradient on all workers."
-    return any(kind.__name__ in _NEED_ALL for kind in type(optimizer).__mro__)
+def _is_a(optimizer: Optimizer, *names: str) -> bool:
+    "`isinstance` by the names of classes, which need not be imported."
+    return any(kind.__name__ in names for kind in type(optimizer).__mro__)
 
 
 def fits(
     optimizer: Optimizer,  # any
 ) -> bool:
     "Tell whether an optimizer steps as one of torch's does that learn the same by gossip."
-    return shares_moment(optimizer) or unwrap(type(optimizer).step) in {
-        unwrap(kind.step) for kind in (*_LINEAR, *_CORRECTED)
-    }
+    return shares_moment(optimizer) or unwrap(type(optimizer).step) in {unwrap(kind.step) for kind in _FITTING}
 
 # %% ../../nbs/distributed/loop_check.ipynb #c1da6473
 def optimizers_of(weights: Iterable[Tensor]) -> Iterator[Optimizer]:
@@ -69,8 +64,14 @@ def _held_by(optimizer: Optimizer) -> set[int]:
     return {id(p) for group in getattr(optimizer, "param_groups", ()) for p in group["params"]}
 
 # %% ../../nbs/distributed/loop_check.ipynb #dcab8830
+def is_wrapper(optimizer: Optimizer) -> bool:
+    "Tell whether optimizers among the attributes of this one hold all of its weights."
+    attributes = [value for name, value in vars(optimizer).items() if name not in ("state", "param_groups")]
+    inside = [found for found in tree_leaves(attributes) if isinstance(found, Optimizer) and found is not optimizer]
+    return bool(inside) and _held_by(optimizer) <= set().union(*map(_held_by, inside))
+
+# %% ../../nbs/distributed/loop_check.ipynb #cbe8d8a3
 _PLACES = 64  # of a weight
-_STEPS = 3  # that must be the same
 
 
 @cache
@@ -79,89 +80,15 @@ def _places(size: int, device: torch.device) -> Tensor:  # (_PLACES,)
     return torch.randint(size, (_PLACES,), generator=torch.Generator().manual_seed(size)).to(device)
 
 
-def _sample(tensor: Tensor) -> Tensor:  # (_PLACES,) float32
-    "Some elements of a tensor."
-    dense = tensor.detach()
-    return (dense.to_dense() if dense.is_sparse else dense).take(_places(tensor.numel(), tensor.device)).float()
+def _rows(tensors: Sequence[Tensor | None], device: torch.device) -> Tensor:  # (len(tensors), _PLACES) float32
+    "Some places of weights or their gradients; zeros where there is none."
+    nothing = torch.zeros(_PLACES, device=device)
+    dense = (t if t is None or not t.is_sparse else t.to_dense() for t in tensors)
+    return torch.stack(
+        [t.detach().take(_places(t.numel(), device)).float() if t is not None and t.numel() else nothing for t in dense]
+    )
 
 
-class _Twin:
-    "One of torch's optimizers, for the same places and with the same settings as another optimizer."
-
-    def __init__(self, kind: type[Optimizer], optimizer: Optimizer) -> None:
-        self.kind = kind
-        names = signature(kind.__init__).parameters.keys() - {"params", "foreach", "fused", "capturable"}
-        groups = []
-        for group in optimizer.param_groups:
-            settings = {name: value for name, value in group.items() if name in names}
-            groups.append(settings | {"params": [torch.zeros(_PLACES, device=p.device) for p in group["params"]]})
-        make: Any = kind
-        self.optimizer = make(groups)
-
-    def step(self, optimizer: Optimizer, weights: Sequence[Tensor], gradients: Sequence[Tensor | None]) -> Tensor:
-        "What the places change by."
-        copies = [p for group in self.optimizer.param_groups for p in group["params"]]
-        for mine, theirs in zip(self.optimizer.param_groups, optimizer.param_groups):
-            mine["lr"] = theirs["lr"]
-        for copy, weight, gradient in zip(copies, weights, gradients):
-            copy.copy_(weight)
-            copy.grad = None if gradient is None else gradient.clone()
-        self.optimizer.step()
-        return torch.cat(copies) - torch.cat(list(weights))
-
-
-_UNFIT = (TypeError, ValueError, KeyError, RuntimeError)  # what settings of another kind lead to, such as three betas
-
-
-class _Comparison:
-    "An unknown optimizer beside torch's."
-
-    def __init__(self, optimizer: Optimizer, inside: Iterable[Optimizer] = ()) -> None:
-        self.same = 0  # steps so far
-        self.inside = WeakSet(inside)  # of torch's, which may take its steps
-        self.twins: list[_Twin] = []
-        for kind in (*_LINEAR, *_CORRECTED):
-            if kind in _LINEAR or remembers_squares(optimizer):
-                with suppress(*_UNFIT):
-                    self.twins.append(_Twin(kind, optimizer))
-        self.before: list[Tensor] = []
-        self.gradients: list[Tensor | None] = []
-
-    @property
-    def is_over(self) -> bool:
-        "True if it is known whether the optimizer is one of torch's."
-        return self.same == _STEPS or not self.twins
-
-    @property
-    def is_torchs(self) -> bool:
-        "True if it is."
-        return self.is_over and bool(self.twins)
-
-    def begin_step(self, optimizer: Optimizer) -> None:
-        "Keep some places of the weights and their gradients."
-        weights = [p for group in optimizer.param_groups for p in group["params"]]
-        self.before = [_sample(p) for p in weights]
-        self.gradients = [None if p.grad is None else _sample(p.grad) for p in weights]
-
-    @torch.no_grad()
-    def end_step(self, optimizer: Optimizer) -> None:
-        "Leave out the twins that have stepped elsewhere."
-        weights = [p for group in optimizer.param_groups for p in group["params"]]
-        before = torch.cat(self.before)
-        change = torch.cat([_sample(p) for p in weights]) - before
-        if not change.any():  # a GradScaler has left the step out
-            return
-        rounding = 4 * max(torch.finfo(p.dtype).eps for p in weights) * before.norm()
-        twins, self.twins = self.twins, []
-        for twin in twins:
-            with suppress(*_UNFIT):
-                step = twin.step(optimizer, self.before, self.gradients)
-                can_correct = twin.kind in _LINEAR or any(map(finds_squares, (optimizer, *self.inside)))
-                if can_correct and (step - change).norm() <= 1e-3 * step.norm() + rounding:
-                    self.twins.append(twin)
-        self.same += bool(change.norm() > 100 * rounding)  # a warm-up begins with steps that tell nothing
-
-# %% ../../nbs/distributed/loop_check.ipynb #cbe8d8a3
 def _factor(
     before: Tensor,  # places of the gradients, a row for each weight
     after: Tensor,  # the same places at the step
@@ -180,12 +107,8 @@ def _is_power_of_two(number: float) -> bool:
     return number > 0 and abs(math.log2(number) - round(math.log2(number))) < 1e-3
 
 # %% ../../nbs/distributed/loop_check.ipynb #d6117591
-_ELSEWHERE = (
-    "no optimizer updates the model's own parameters; in place of an fp32 master copy, keep them in fp32 and use "
-    "torch.autocast"
-)
-_CHANGED = "the script changes gradients before the step; only clip_grad_norm_ is supported"
-_SAME_GRADIENT = "needs the same gradient on all ranks"
+_ELSEWHERE = "no optimizer updates the model's own parameters"
+_CHANGED = "the script changes gradients other than by clip_grad_norm_"
 _TURNS = "parts of the model have gradients on some workers only"
 
 
@@ -196,106 +119,79 @@ class LoopCheck:
         self,
         weights: Sequence[Tensor],  # that are trained
         is_strict: bool = True,  # False: noise does not matter
-        trusts: bool = False,  # whether unknown optimizers were found to fit before
-        against: str = "",  # what speaks against gossip for good
-        may_take_turns: bool = False,  # whether parts of the model may be without gradient, as the script says
+        trusts: bool = False,  # whether all optimizers count as fitting
     ) -> None:
-        self.may_take_turns = may_take_turns
-        self.is_strict, self.trusts, self.against = is_strict, trusts, against
-        self._steppers: WeakSet[Optimizer] = WeakSet()  # that have stepped
-        self._start = _rows(weights, weights)  # at the last report
-        self._comparisons: WeakKeyDictionary[Optimizer, _Comparison] = WeakKeyDictionary()
-        holders = list(optimizers_of(weights))
-        self._fitting = WeakSet(filter(fits, holders))
-        known = set().union(*(_held_by(optimizer) for optimizer in holders if fits(optimizer)))
-        ids = {id(p) for p in weights}
-        for optimizer in holders:
-            if (_held_by(optimizer) & ids) - known or needs_all(optimizer):
-                self._meet(optimizer)
-        self.has_optimizer = bool(holders)
+        self.is_strict, self.trusts, self.device = is_strict, trusts, weights[0].device
+        self.against = ""  # what speaks against gossip
+        self.needs_exact = False  # whether gradients must not be rounded
+        self._steppers: WeakSet[Optimizer] = WeakSet()  # that have stepped, but for wrappers
+        self._wrappers: WeakSet[Optimizer] = WeakSet()
+        self._start = _rows(weights, self.device)  # at the last report
         self._gradients: Tensor | None = None  # after the backward pass
-        self._factors: list[float] = []
+        self._first_factor: float | None = None
         self._missing: dict[int, list[int]] = {}  # places of weights without gradient, by backward pass
+        holders = sorted(optimizers_of(weights), key=_name_of)
+        self._has_optimizer, self._has_stepped = bool(holders), False
+        others = {id(p) for p in weights}.difference(*(_held_by(each) for each in holders if fits(each)))
+        for optimizer in holders:
+            if _held_by(optimizer) & others or _is_a(optimizer, "LBFGS", "ZeroRedundancyOptimizer"):
+                self._judge(optimizer)
 
-    def _meet(self, optimizer: Optimizer) -> None:
-        "Compare an unknown optimizer from now on."
-        if needs_all(optimizer):
-            self.against = self.against or f"{_name_of(optimizer)} {_SAME_GRADIENT}"
-        matters = isinstance(optimizer, Optimizer) and self.is_strict and not needs_all(optimizer)
-        if matters and not (self.trusts or fits(optimizer) or optimizer in self._comparisons):
-            inside = [other for other in self._fitting if _held_by(other) & _held_by(optimizer)]
-            self._comparisons[optimizer] = _Comparison(optimizer, inside)
-
-    def corrects(self, optimizer: Optimizer) -> bool:
-        "Tell whether the correction for noise is known to fit."
-        if any(not comparison.is_over for comparison in self._comparisons.values()):
-            return False  # it would make the steps unlike torch's
-        comparison = self._comparisons.get(optimizer)
-        return self.trusts or fits(optimizer) or (comparison is not None and comparison.is_torchs)
+    def _judge(self, optimizer: Optimizer) -> None:
+        "Note an optimizer that gossip does not fit."
+        self.needs_exact |= _is_a(optimizer, "LBFGS")
+        if _is_a(optimizer, "LBFGS", "ZeroRedundancyOptimizer"):
+            self.against = f"{_name_of(optimizer)} needs the same gradient on all ranks"
+        elif not isinstance(optimizer, Optimizer) or is_wrapper(optimizer):  # GradScaler takes any object
+            self._wrappers.add(optimizer)
+        elif self.is_strict and not (self.trusts or fits(optimizer)):
+            self.against = self.against or f"gossip has no noise correction for {_name_of(optimizer)}"
 
     def note_missing(self, number: int, places: list[int]) -> None:
         "Remember which weights got no gradient in a backward pass."
-        self._missing[number] = places
+        if self.is_strict:
+            self._missing[number] = places
 
     def keep_gradients(self, weights: Sequence[Tensor]) -> None:
         "Keep some places of the gradients, to see whether the loop changes them."
-        self._gradients = _rows([p.grad for p in weights], weights) if self.is_strict else None
+        if self.is_strict and not self.against:
+            self._gradients = _rows([p.grad for p in weights], self.device)
 
     def forget_gradients(self) -> None:
         "Expect nothing of the gradients of the next step."
         self._gradients = None
 
     def begin_step(self, optimizer: Optimizer, weights: Sequence[Tensor]) -> None:
-        "See what the loop has done to the gradients."
+        "See which optimizer steps, and what the loop has done to the gradients."
+        self._has_stepped = True
+        if optimizer not in self._steppers and optimizer not in self._wrappers:
+            self._judge(optimizer)
+        if optimizer in self._wrappers:
+            return
         self._steppers.add(optimizer)
-        self._meet(optimizer)
-        if (comparison := self._comparisons.get(optimizer)) and not comparison.is_over:
-            comparison.begin_step(optimizer)
         before, self._gradients = self._gradients, None
         if before is not None and len(before) == len(weights):
             held = _held_by(optimizer)
-            mine = [k for k, p in enumerate(weights) if id(p) in held]
-            self._compare_gradients(before[mine], _rows([weights[k].grad for k in mine], [weights[k] for k in mine]))
-
-    def _compare_gradients(self, before: Tensor, after: Tensor) -> None:
-        factor = _factor(before, after)
-        self._factors += [factor] if factor else []
-        if factor is None or not _is_power_of_two(factor / self._factors[0]):
-            self.against = self.against or _CHANGED
-
-    def end_step(self, optimizer: Optimizer) -> None:
-        "See whether an unknown optimizer has stepped as one of torch's."
-        if (comparison := self._comparisons.get(optimizer)) and comparison.before:
-            comparison.end_step(optimizer)
-            comparison.before = []
+            after = _rows([p.grad if id(p) in held else None for p in weights], self.device)
+            factor = _factor(before, after)
+            self._first_factor = self._first_factor or factor
+            if factor is None or (factor and not _is_power_of_two(factor / (self._first_factor or factor))):
+                self.against = self.against or _CHANGED
 
     def report(
         self,
-        passes: int,  # backward passes so far
         weights: Sequence[Tensor],  # that are trained
     ) -> dict[str, Any]:
         "What the others should know: what speaks against gossip, missing gradients, and learning rates."
-        unlike = [
-            optimizer
-            for optimizer, comparison in self._comparisons.items()
-            if not comparison.is_torchs and (comparison.is_over or not comparison.inside)
-        ]
-        against, is_certain = self.against, True
-        if not against and unlike:
-            names = " and ".join(sorted({_name_of(optimizer) for optimizer in unlike}))
-            against = f"{names} may converge differently on noisier local gradients; torch's AdamW is supported"
-            is_certain = any(self._comparisons[optimizer].is_over for optimizer in unlike)
-        elif not against and not self._steppers and (not self.has_optimizer or self._has_moved(weights)):
-            against, is_certain = _ELSEWHERE, passes > 2
-        elif not against and self.may_take_turns and passes < 4:
-            against, is_certain = _TURNS, False
+        is_elsewhere = not self._has_stepped and (not self._has_optimizer or self._has_moved(weights))
+        against = self.against or (_ELSEWHERE if is_elsewhere else "")
         missing, self._missing = self._missing, {}
         rates = sorted(float(group["lr"]) for o in self._steppers for group in o.param_groups if "lr" in group)
-        return {"against": against, "is_certain": is_certain, "missing": missing, "rates": rates}
+        return {"against": against, "needs_exact": self.needs_exact, "missing": missing, "rates": rates}
 
     def _has_moved(self, weights: Sequence[Tensor]) -> bool:
         "Tell whether weights have changed since the last report."
-        before, self._start = self._start, _rows(weights, weights)
+        before, self._start = self._start, _rows(weights, self.device)
         return before.shape != self._start.shape or not torch.equal(before, self._start)
 
 
@@ -305,20 +201,12 @@ def _name_of(optimizer: Optimizer) -> str:
     return type(optimizer).__name__ if package == "__main__" else f"{package}'s {type(optimizer).__name__}"
 
 
-def _rows(tensors: Sequence[Tensor | None], weights: Sequence[Tensor]) -> Tensor:  # (weights, _PLACES)
-    "Some places of weights or their gradients; zeros where there is none."
-    nothing = torch.zeros(_PLACES, device=weights[0].device)
-    return torch.stack([nothing if g is None else _sample(g) for g in tensors])
-
-
 def verdict(
     reports: Sequence[dict[str, Any]],  # of all workers, after the same backward pass
-) -> tuple[str, bool]:  # what speaks against gossip, if anything, and whether that is certain
-    "What the workers make of their reports."
-    if any(report["missing"] != reports[0]["missing"] for report in reports):
-        return _TURNS, True
-    found = [report for report in reports if report["against"]]
-    return (found[0]["against"], any(report["is_certain"] for report in found)) if found else ("", True)
+) -> str:  # empty: gossip fits
+    "What speaks against gossip on any worker."
+    take_turns = any(report["missing"] != reports[0]["missing"] for report in reports)
+    return _TURNS if take_turns else next((report["against"] for report in reports if report["against"]), "")
 
 
 def unlike_rates(
@@ -363,7 +251,6 @@ class Cycle:
 
 # %% ../../nbs/distributed/loop_check.ipynb #e5acb1f2
 _APART = 10  # backward passes between workers
-_ANYWAY = "; to force gossip, set correct_noise=False (rscd run: --uncorrected)"
 
 
 def _reports_after(passes: int) -> bool:
@@ -378,23 +265,26 @@ class GradientSharing:
         self,
         workers: Workers,  # that train the model
         minds_noise: bool,  # whether the loop is to learn as with the mean gradient
-        may_take_turns: bool,  # whether parts of the model may be without gradient, as the script says
+        compression: str,  # of weights
         buffers: Buffers,  # of the model
         share_weights: Callable[[], None],  # has all workers go on from the same weights
         check_start: Callable[[], None],  # called by all workers after their first backward pass
     ) -> None:
-        self.workers, self.minds_noise, self.may_take_turns = workers, minds_noise, may_take_turns
-        self.are_averaged = minds_noise and may_take_turns and workers.size > 1  # whether all average, as with DDP
+        self.workers, self.minds_noise = workers, minds_noise
+        self.are_averaged = False  # whether all average, as with DDP
+        self.compression = compression if compression in ("fp32", "bf16", "int8") else "int4"  # of gradients, if so
         self.passes = 0  # backward passes that all workers have made
         self.cycle = Cycle()
         self.may_end_early = False  # whether some workers may have fewer batches, as inside `join()`
         self._is_settled = False  # one had: nothing is compared any more
         self.are_new = False  # since anybody has looked
         self.bytes_sent = 0.0  # to average those of all workers
-        self.against = ""  # what speaks against gossip
+        self.against = ""  # what speaks against gossip for good
+        self._trusts = False  # any optimizer: the saved state gossiped with one that an earlier release had recognized
         self._buffers, self._share_weights, self._check_start = buffers, share_weights, check_start
         self._hooks: BackwardPasses | None = None
         self._mean: GradientMean | None = None
+        self._saved_mean: dict[str, Any] | None = None  # its error feedback, from a state until the next forward pass
         self._check: LoopCheck | None = None  # from the first backward pass on
         self._is_watching = False  # what the loop does until the next step
         self._began, self._passes_before = time.monotonic(), 0  # of this process
@@ -435,9 +325,15 @@ class GradientSharing:
         "Have those average who are to."
         if self._mean:
             self._mean.close()
-        machine = self.workers.machine
-        group = self.workers.process_group if self.are_averaged else machine.group if machine else None
-        self._mean = GradientMean(params, group) if isinstance(group, dist.ProcessGroup) else None
+        workers, saved, self._saved_mean = self.workers, self._saved_mean, None
+        if self.are_averaged:
+            machine = None if self.compression == "fp32" else workers.find_machine()
+            self._mean = GradientMean(params, workers.process_group, compression=self.compression, machine=machine)
+            if saved and saved["sizes"] == [p.numel() for p in params]:  # else other weights are trained from now on
+                self._mean.load_state_dict(saved["state"])
+        else:
+            group = workers.machine.group if workers.machine else None
+            self._mean = GradientMean(params, group) if group else None
 
     def _end_backward(self) -> None:
         "Count a backward pass, and look at its gradients."
@@ -451,28 +347,27 @@ class GradientSharing:
             return
         self.passes += 1
         self.cycle.backward()
-        if self.are_averaged and self._mean:
-            self.bytes_sent += self._mean.bytes
         if self._check is None:
-            goes_on = self.passes > 1 and not self.are_averaged  # from a saved state
-            self._check = LoopCheck(params, self.minds_noise, goes_on, self.against, self.may_take_turns)
-        is_watched = self.passes < 4 or _reports_after(self.passes + 1)  # 1, 2, 3, 7, 15, ...
+            self._check = LoopCheck(params, self.minds_noise, self._trusts)
+        is_watched = not self.against and (self.passes < 4 or _reports_after(self.passes + 1))  # 1, 2, 3, 7, 15, ...
         if is_watched:
             self._check.note_missing(self.passes, self._hooks.missing)
         if self.should_compare_reports():
             self._agree(self._check, params)
             self._buffers.exchange(self.passes, is_due=True)
+        if self.are_averaged and self._mean:
+            self.bytes_sent += self._mean.bytes
         self._buffers.broadcast() if self.are_averaged else self._buffers.note()
-        self._is_watching |= is_watched
+        self._is_watching = (self._is_watching or is_watched) and not self.against
         self.note_gradients()
 
     def _agree(self, check: LoopCheck, params: Sequence[Tensor]) -> None:
         "Decide with the others who averages gradients."
-        if self._is_settled:
+        if self._is_settled or self.against:
             return
         asked = self.passes if self.are_averaged or self.may_end_early or self.passes == 1 else self._reported
         self._reported = self.passes
-        reports = self.workers.compare(self.passes, check.report(self.passes, params), asked)
+        reports = self.workers.compare(self.passes, check.report(params), asked)
         self._is_settled = None in reports
         if not reports or self._is_settled:
             return
@@ -481,24 +376,29 @@ class GradientSharing:
         if (apart := unlike_rates(reports)) and not self._has_told and self.workers.rank == 0:
             self._has_told = True
             logger.warning(apart)
-        against, is_certain = verdict(reports)
-        if bool(against) != self.are_averaged:
-            self.are_averaged = bool(against)
-            with self.workers.communication():
-                if against:
-                    self._share_weights()
-                    self._share_loss_scale(params)
-                self._set_mean(params)
-                if against and self._mean:
-                    self._mean.average()
-        if not is_certain:
-            return
-        check.against = against
-        if against and against != self.against and self.passes > 1:
+        against = verdict(reports)
+        if against and not self.are_averaged:
+            self._fall_back(params, any(report["needs_exact"] for report in reports))
+        elif self.are_averaged and not against:
+            self.are_averaged = False
+            self._set_mean(params)
+        if against and (against != _ELSEWHERE or self.passes > 2):
             self.against = against
-            if self.workers.rank == 0:
-                anyway = "" if _SAME_GRADIENT in against else _ANYWAY
-                logger.warning(f"falling back to All-Reduce, which saves no bandwidth: {against}{anyway}")
+            self._tell(against)
+
+    def _fall_back(self, params: Sequence[Tensor], needs_exact: bool) -> None:
+        "Keep one model from now on, and average the gradients of this backward pass."
+        self.are_averaged, self.compression = True, "fp32" if needs_exact else self.compression
+        with self.workers.communication():
+            self._share_weights()
+            self._share_loss_scale(params)
+            self._set_mean(params)
+            assert self._mean
+            self._mean.average()
+
+    def _tell(self, reason: str) -> None:
+        if self.workers.rank == 0:
+            logger.warning(f"falling back to All-Reduce with {self.compression} gradients: {reason}")
 
     def _share_loss_scale(self, params: Sequence[Tensor]) -> None:
         "Take the loss scale of rank 0, before gradients are averaged: until now each worker had its own overflows."
@@ -515,20 +415,19 @@ class GradientSharing:
             self._check.keep_gradients(self._hooks.params)
 
     def begin_step(self, optimizer: Optimizer) -> None:
-        "See what an optimizer is given."
-        if self._check and self._hooks:
-            self._check.begin_step(optimizer, self._hooks.params)
-            self._is_watching = False
-
-    def end_step(self, optimizer: Optimizer) -> None:
-        "See what an optimizer has made of it."
-        self.cycle.step()
-        if self._check:
-            self._check.end_step(optimizer)
+        "See what an optimizer is given, also one inside another."
+        if not (self._check and self._hooks):
+            return
+        self._check.begin_step(optimizer, self._hooks.params)
+        self._is_watching = False
+        if self.are_averaged and self.compression != "fp32" and _is_a(optimizer, "LBFGS"):  # on all workers alike
+            self.compression = "fp32"
+            self._set_mean(self._hooks.params)
+            self._tell(f"{_name_of(optimizer)} needs exact gradients")
 
     def suit(self, optimizer: Optimizer) -> bool:
         "Tell whether an optimizer's squared gradients may be corrected."
-        return self._check is None or self._check.corrects(optimizer)
+        return self._trusts or fits(optimizer)
 
     def end_early(self) -> None:
         "Let the others go on without this worker's reports."
@@ -546,17 +445,35 @@ class GradientSharing:
                 self._buffers.broadcast()
 
     def state_dict(self) -> dict[str, Any]:
-        "What was decided so far."
-        decided = {"passes": self.passes, "are_averaged": self.are_averaged, "against": self.against}
-        return decided | {"cycle": [self.cycle.passes, *self.cycle.counts]}
+        "What was decided so far, and the error feedback of rounded gradients."
+        mean = self._saved_mean
+        if self.are_averaged and self._mean:
+            with self.workers.communication():
+                mean = {"sizes": [p.numel() for p in self._mean.params], "state": self._mean.state_dict()}
+        return {
+            "passes": self.passes,
+            "are_averaged": self.are_averaged,
+            "against": self.against,
+            "cycle": [self.cycle.passes, *self.cycle.counts],
+            "trusts": self._trusts,
+            "compression": self.compression,
+            "mean": mean,
+        }
 
     def load_state_dict(
         self,
         state: dict[str, Any] | None,  # by `state_dict`; None: of a training that gossips
     ) -> None:
-        "Go on from a saved state."
+        "Go on from a saved state. All workers call it together."
         state = state or {"passes": 1, "are_averaged": False, "against": ""}
         self.passes, self.are_averaged, self.against = state["passes"], state["are_averaged"], state["against"]
-        self._check = self._hooks = self._reported = None
-        self._began, self._passes_before = time.monotonic(), self.passes
+        self._trusts = state.get("trusts", self.passes > 0 and not self.are_averaged)
+        if self.are_averaged:
+            self.compression = state.get("compression", "fp32")
+            if self.compression != "fp32":
+                self.workers.find_machine()  # now, for one worker may make the next forward pass alone
+        for hooks in filter(None, (self._hooks, self._mean)):
+            hooks.close()
+        self._check = self._hooks = self._mean = self._reported = None
+        self._saved_mean, self._began, self._passes_before = state.get("mean"), time.monotonic(), self.passes
         self.cycle = Cycle(*state.get("cycle", ()))

@@ -122,7 +122,7 @@ def _before_step(optimizer: Optimizer, args: tuple, kwargs: dict) -> tuple[tuple
     if not (monitors := _monitors_of(optimizer)):
         return None
     step = _Step(optimizer, kwargs)
-    waiting: list[Callable[[], None]] = []
+    waiting: list[Callable[[], None]] = [partial(monitor.check_step, optimizer) for monitor in monitors]
     if step.is_outermost:
         waiting += [partial(monitor.begin_step, optimizer) for monitor in monitors]
     if step.is_torchs:
@@ -139,7 +139,7 @@ def _before_step(optimizer: Optimizer, args: tuple, kwargs: dict) -> tuple[tuple
         prepare()
         return loss
 
-    if closure is None or not waiting:
+    if closure is None:
         prepare()
     elif "closure" in kwargs:
         step["closure"] = closure_then_prepare
@@ -191,7 +191,7 @@ class LoopMonitor:
         layers = [m for m in model.module.modules() if not trained.isdisjoint(map(id, m.parameters()))]
         self._direct_call = NextCall(layers if self._workers.size > 1 else (), called_directly)
         weakref.finalize(model, self._direct_call.stop)
-        settings = model.correct_noise, model.find_unused_parameters
+        settings = model.correct_noise, self._engine.options.compression
         self.gradients = GradientSharing(self._workers, *settings, self.buffers, share_weights, check_start)
         _watch_loops()
         model.module.register_load_state_dict_post_hook(_weights_loaded)
@@ -212,6 +212,10 @@ class LoopMonitor:
 
     # steps
 
+    def check_step(self, optimizer: Optimizer) -> None:
+        "See whether gossip fits an optimizer and its gradients, before its step."
+        self.gradients.begin_step(optimizer)
+
     def begin_step(self, optimizer: Optimizer) -> None:
         "Mix in what has arrived, before an optimizer steps."
         if self.is_averaged:
@@ -222,7 +226,6 @@ class LoopMonitor:
                 "move the step out of that block, or set between='workers'."
             )
         self._is_corrected = False
-        self.gradients.begin_step(optimizer)
         if self.gradients.are_averaged:
             return
         with self._workers.communication():
@@ -238,7 +241,7 @@ class LoopMonitor:
 
     def end_step(self, optimizer: Optimizer) -> None:
         "Send the new weights, after an optimizer has stepped them."
-        self.gradients.end_step(optimizer)
+        self.gradients.cycle.step()
         self.exchanged_for += 1
         self._is_within_step = False
         self._watch_module()
@@ -538,8 +541,9 @@ class LoopMonitor:
         for bucket in self._buckets:
             bucket.wait()
             bucket.pending = None
-        if self._buckets:
+        if self._buckets or self.gradients.passes > 1:
             self._workers.average(trained_parameters(self.model.module))
+        if self._buckets:
             self._workers.share_states(self._named_optimizers(), shared_parameters(self.model.module))
         for known in (self._buckets, self._late, self._stepped, self._stepped_by):
             known.clear()
@@ -619,6 +623,7 @@ def _scaler_step(step: Callable, scaler: Any, optimizer: Optimizer, *args: Any, 
     result = step(scaler, optimizer, *args, **kwargs)
     for monitor, steps in before:
         if monitor.exchanged_for == steps:
+            monitor.check_step(optimizer)
             monitor.begin_step(optimizer)
             monitor.end_step(optimizer)
     return result
