@@ -8,6 +8,7 @@ __all__ = ['Batch', 'gradients', 'clip', 'average', 'Update', 'refuse', 'Message
 
 # %% ../../nbs/algorithms/reference.ipynb #5e4032ce
 from collections.abc import Callable, Sequence
+from functools import reduce
 from typing import cast
 
 import torch
@@ -166,8 +167,9 @@ class RoundedAverage:
     def __init__(
         self,
         cfg: TrainConfig,  # names the wire
+        rounds_sum: bool = False,  # True: the sum of the messages is rounded too, as for an all-gather
     ):
-        self.cfg = cfg
+        self.cfg, self.rounds_sum = cfg, rounds_sum
         self.errors: dict[tuple[int, int], Tensor] = {}  # of a worker's tensor
 
     def __call__(
@@ -176,15 +178,24 @@ class RoundedAverage:
     ) -> None:
         "Replace every tensor by the mean of its messages."
         for rank, tensors in enumerate(workers):
-            for k, t in enumerate(tensors):
-                pieces, size = lay_out([t])
-                wire = find_wire(self.cfg.wire)(pieces, self.cfg)
-                error = wire.error_feedback * self.errors.get((rank, k), torch.zeros(size, device=t.device))
-                error[: t.numel()] += in_memory_order(t)
-                wire.add(sent := torch.zeros_like(error), wire.encode(error, [torch.zeros_like(error)], 0), 1.0)
-                self.errors[rank, k] = error - sent
-                in_memory_order(t).copy_(sent[: t.numel()])
-        average(workers)
+            self._round(rank, tensors)
+        if not self.rounds_sum:
+            return average(workers)
+        sums = [reduce(torch.add, same) for same in zip(*workers)]  # in the order of the ranks
+        self._round(len(workers), sums)
+        for tensors in workers:
+            for t, total in zip(tensors, sums):
+                t.copy_(total * (1 / len(workers)))
+
+    def _round(self, rank: int, tensors: list[Tensor]) -> None:
+        for k, t in enumerate(tensors):
+            pieces, size = lay_out([t])
+            wire = find_wire(self.cfg.wire)(pieces, self.cfg)
+            error = wire.error_feedback * self.errors.get((rank, k), torch.zeros(size, device=t.device))
+            error[: t.numel()] += in_memory_order(t)
+            wire.add(sent := torch.zeros_like(error), wire.encode(error, [torch.zeros_like(error)], 0), 1.0)
+            self.errors[rank, k] = error - sent
+            in_memory_order(t).copy_(sent[: t.numel()])
 
 # %% ../../nbs/algorithms/reference.ipynb #3a257ecc
 def allreduce(
@@ -196,7 +207,7 @@ def allreduce(
 ) -> None:  # raises ValueError
     "Train virtual workers as `AllReduce` would."
     refuse(cfg, wire=("fp32", "int8", "int4", "int2"), rounds_per_step=(1,))
-    mean = average if cfg.wire == "fp32" else RoundedAverage(cfg)
+    mean = average if cfg.wire == "fp32" else RoundedAverage(cfg, rounds_sum=len(workers) > 2)
     update = Update(workers, cfg, steps_per_epoch, len(workers) if cfg.sync_every > 1 else 1)
     sync_steps = round(cfg.sync_epochs * steps_per_epoch)
     for t in range(steps):
