@@ -19,7 +19,17 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_leaves
 
 from ..core import UserError
-from .compression import Bf16, Piece, Wire, WireSettings, chunks, group_seed, in_chunks, lay_out
+from rscd_nb.distributed.compression import (
+    Bf16,
+    Piece,
+    Wire,
+    WireSettings,
+    chunks,
+    flat_zeros,
+    group_seed,
+    in_chunks,
+    lay_out,
+)
 from .devices import has_graphs
 from .sampling import ChangeDetector, dense_stride
 from .topology import Topology
@@ -64,7 +74,7 @@ class FlatParameters(FlatBucket):
         self.names, params = [n for n, _ in named], [p for _, p in named]
         self.pieces, size = lay_out(params)
         super().__init__(params, [piece.start for piece in self.pieces])
-        self.flat = torch.zeros(size, dtype=torch.float32, device=device)
+        self.flat = flat_zeros(size, device)
         self._places = self.views(self.flat)
         self._pointers = [place.data_ptr() for place in self._places]
         may_move = not has_graphs(device)

@@ -8,8 +8,10 @@ __all__ = ['BLOCK', 'CHUNK', 'WIRES', 'Piece', 'lay_out', 'in_memory_order', 'Wi
 
 # %% ../../nbs/distributed/compression.ipynb #fe86571f
 import math
+import mmap
 import zlib
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache, cached_property
 from typing import Any, NamedTuple
@@ -81,6 +83,19 @@ def chunks(
     "Divide a flat tensor."
     size = CHUNK if x.device.type == "cpu" else max(math.ceil(len(x) / BLOCK / on_gpu), 1) * BLOCK
     return [slice(a, a + size) for a in range(0, len(x), size)]
+
+# %% ../../nbs/distributed/compression.ipynb #7eaf03aa
+_HUGE = 2**21  # weights: four huge pages
+
+
+def flat_zeros(size: int, device: torch.device) -> Tensor:  # (size,) float32
+    "A new flat tensor."
+    if device.type != "cpu" or size < _HUGE or not hasattr(mmap, "MADV_HUGEPAGE"):
+        return torch.zeros(size, dtype=torch.float32, device=device)
+    memory = mmap.mmap(-1, 4 * size, flags=mmap.MAP_PRIVATE)
+    with suppress(OSError):  # a kernel without huge pages
+        memory.madvise(mmap.MADV_HUGEPAGE)
+    return torch.frombuffer(memory, dtype=torch.float32)
 
 # %% ../../nbs/distributed/compression.ipynb #7f265844
 @dataclass(frozen=True)
@@ -234,7 +249,7 @@ class Quantized(Wire):
     middle: float  # the code of no change
 
     def initial_state(self, x: Tensor, members: int, seed: int) -> list[Tensor]:
-        return [x.clone() for _ in range(members)]
+        return [flat_zeros(len(x), x.device).copy_(x) for _ in range(members)]
 
     def scale(
         self,

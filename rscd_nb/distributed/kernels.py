@@ -21,7 +21,7 @@ def as_bf16(
     value: np.float32,  # a scale
 ) -> np.int16:
     "A float as the bits of bf16."
-    b = f32(value).view(i32)
+    b = min(f32(value).view(i32), i32(0x7FC00000))  # rounding must not carry a NaN into the sign bit
     return np.int16((b + i32(0x7FFF) + ((b >> i32(16)) & i32(1))) >> i32(16))
 
 
@@ -60,7 +60,7 @@ def largest(
 def _njit(function: FunctionType, *constants: int | None) -> Callable:
     "Compile a function that was made for these constants, into a cache of its own."
     function.__qualname__ += "".join(f"_{c}" for c in constants)  # names the cache's files
-    return njit(cache=True, nogil=True)(function)
+    return njit(cache=True, nogil=True, error_model="numpy")(function)
 
 
 @cache
@@ -72,28 +72,29 @@ def encoder(
 ) -> Callable:  # called with weights and their copy, and where to write codes and scales
     "A compiled `encode`; the copy is brought up to date."
     places, width, centre, four, steps = 8 // bits, block * bits // 8, f32(middle), levels is None, f32(levels or 0)
-    zero, one, base = f32(0), f32(1), f32(2**bits)
 
     def encode(x: np.ndarray, known: np.ndarray, codes: np.ndarray, scales: np.ndarray) -> None:
-        code = np.empty(block, f32)  # whole numbers below 256: floats hold them exactly, and need no conversion
-        for b in range(len(scales)):
-            own, ref, out = x[b], known[b], codes[b]
-            scales[b] = as_bf16(mean_size(own, ref) * f32(1.25) if four else largest(own, ref) / steps)
-            scale = positive(scales[b])
+        code = np.empty(block, i32)
+        for b in range(-1, len(scales)):
+            if b + 1 < len(scales):  # a block ahead, so that the processor need not wait for the scale
+                own, ref = x[b + 1], known[b + 1]
+                scales[b + 1] = as_bf16(mean_size(own, ref) * f32(1.25) if four else largest(own, ref) / steps)
+            if b < 0:
+                continue
+            own, ref, out, scale = x[b], known[b], codes[b], positive(scales[b])
             for j in range(block):
                 d = own[j] - ref[j]
                 if four:
-                    up_to_two = (one if d >= -scale else zero) + (one if d >= zero else zero)
-                    code[j] = up_to_two + (one if d >= scale else zero)
+                    c = i32(i32(d >= 0) * i32(2) + i32(d >= (scale if d >= 0 else -scale)))
                 else:
-                    code[j] = np.rint(d / scale) + centre
-            for j in range(block):
-                ref[j] += (code[j] - centre) * scale
+                    c = i32(np.rint(d / scale) + centre)
+                ref[j] += (f32(c) - centre) * scale
+                code[j] = c
             for j in range(width):
-                byte = zero
-                for k in range(places - 1, -1, -1):
-                    byte = byte * base + code[k * width + j]
-                out[j] = i32(byte)
+                byte = code[j]
+                for k in range(1, places):
+                    byte = i32(byte | code[k * width + j] << bits * k)
+                out[j] = byte
 
     return _njit(encode, block, bits, levels)
 

@@ -17,6 +17,7 @@ from torch.optim import SGD, Adam, AdamW, Optimizer
 from torch.optim.lr_scheduler import LambdaLR
 
 from ..config import SHARED, TrainConfig
+from ..distributed.devices import is_gpu
 from ..released import released_names
 from ..torch_patches import skip_graph_check
 
@@ -193,7 +194,7 @@ class SketchedAdam(SharedAdam):
         draw = torch.Generator().manual_seed(self._seeds[p] + step)
         matrix = _matrix(gradient)
         signs = torch.randint(0, 2, [sum(matrix.shape)], generator=draw).mul_(2).sub_(1).to(p.dtype)
-        signs = (signs.pin_memory() if p.is_cuda else signs).to(p.device, non_blocking=True)  # pinned: nobody waits for the GPU
+        signs = (signs.pin_memory() if is_gpu(p.device) else signs).to(p.device, non_blocking=True)  # pinned: nobody waits for the GPU
         of_rows, of_columns = signs.split(list(matrix.shape))
         return _shaped(matrix @ of_columns / len(of_columns) ** 0.5, of_rows @ matrix / len(of_rows) ** 0.5, gradient)
 
