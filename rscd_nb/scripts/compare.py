@@ -114,7 +114,7 @@ class Probe:
 
     def why_not(self, method: str, trials: Sequence[Trial]) -> str:  # empty: it can win
         "The reason to leave a method out."
-        if method == "ddp-machines" and self.machines == 1:
+        if CANDIDATES[method].method == "ddp-machines" and self.machines == 1:
             return "on one machine it is the same as All-Reduce"
         exact = [trial for trial in trials if trial.method in ("ddp", "ddp-machines")]
         if not exact:
@@ -179,6 +179,8 @@ class Comparison:
         for method in self.methods:
             if method not in CANDIDATES:
                 raise UserError(f"there is no method {method!r}; choose among {', '.join(sorted(CANDIDATES))}.")
+        if "ddp-machines-int4" in self.methods and not self.machines:
+            raise UserError("ddp-machines-int4 compresses only between machines; give --machines, or omit the method.")
         if self.machines and len(set(fewest_and_most(self.machines))) > 1:
             raise UserError(f"--machines {self.machines}: all methods need the same machines; give one number.")
         if not self.machines and (self.nproc or workers_here()) == 1:

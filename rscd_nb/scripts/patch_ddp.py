@@ -159,7 +159,8 @@ def average_in_place(
     "Have every DistributedDataParallel of this process average gradients by a method, from now on."
 
     def make_and_use(make: Callable, self: DistributedDataParallel, *args: Any, **kwargs: Any) -> None:
-        make(self, *args, **kwargs | ddp_arguments(method))
+        given = _ARGUMENTS.bind(self, *args, **kwargs).arguments
+        make(self, *args, **kwargs | ddp_arguments(method, given))
         use_method(self, method, **options)
         if method == "none":
             self.register_comm_hook(None, noop_hook)

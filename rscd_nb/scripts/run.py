@@ -82,6 +82,8 @@ def summary(
     name = trained[0].get("method", plan.name)
     averaged = METHODS[name].wrapper and all(note.get("averaged") for note in trained)
     how = METHODS[name].label + (f" fell back to {trained[0]['fallback']}" if averaged else "")
+    if "compression" in plan.ddp_options and trained[0].get("has_cable"):  # one machine compresses nothing
+        how += f" with {plan.ddp_options['compression']}"
     other = "rscd compare tries the other methods."
     if has_own:
         other = "The script calls parallelize or GossipDataParallel itself, so the options in the script apply."

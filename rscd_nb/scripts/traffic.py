@@ -20,7 +20,7 @@ from torch.optim import Optimizer
 
 from ..distributed.data_parallel import GossipDataParallel
 from ..distributed.ddp_interface import TorchDDP
-from ..distributed.methods import ring_factor
+from ..distributed.methods import METHODS, ring_factor
 from ..torch_patches import caller_of_collective, wrap_collective, wrap_ddp_post_forward
 
 # %% ../../nbs/scripts/traffic.ipynb #90ad87fb
@@ -44,6 +44,23 @@ class StepCounter:
         self._in_this_step.add(optimizer)
         return is_first
 
+# %% ../../nbs/scripts/traffic.ipynb #9eaa1437
+class BytesPerStep:
+    "The mean traffic of a step since the method last changed."
+
+    def __init__(self) -> None:
+        self.mean = 0.0
+        self._method: str | None = None
+        self._steps, self._first = 0, 0.0
+
+    def add(self, method: str, total: float) -> None:
+        "Note the bytes so far, at the end of a step."
+        if method != self._method:
+            self._method, self._steps, self._first = method, 0, total
+        else:
+            self._steps += 1
+            self.mean = (total - self._first) / self._steps
+
 # %% ../../nbs/scripts/traffic.ipynb #f9c34076
 def gossip_of(model: Any) -> Any:
     "The GossipDataParallel of a model, or None for one of DDP."
@@ -52,7 +69,12 @@ def gossip_of(model: Any) -> Any:
 
 def fallback_of(gossip: GossipDataParallel) -> str:  # empty while it has local replicas
     "The method that a wrapper has fallen back to."
-    return "All-Reduce" if gossip.monitor.gradients.are_averaged else ""
+    gradients = gossip.monitor.gradients
+    if not gradients.are_averaged:
+        return ""
+    if gradients.compression == "fp32":
+        return METHODS["ddp"].label
+    return f"{METHODS['ddp-machines' if local_ranks() else 'ddp'].label} with {gradients.compression}"
 
 
 def local_ranks() -> range | None:  # None: there is no other machine

@@ -41,7 +41,7 @@ from .final_model import FinalModels
 from .group_check import init_alone, init_without_nccl, wrap_without_nccl
 from .patch_ddp import average_in_place, gossip_in_place, overrule_script
 from .recorder import TrialRecorder, measure_line
-from .traffic import StepCounter, Traffic, fallback_of, gossip_of, local_ranks
+from .traffic import BytesPerStep, StepCounter, Traffic, fallback_of, gossip_of, local_ranks
 from ..signals import outlive_terminal
 from rscd_nb.torch_patches import (
     inherited_settings,
@@ -97,7 +97,7 @@ class _Watch:
     plan: Plan
     models: list[Any] = field(default_factory=list)  # references to each DistributedDataParallel, in order
     traffic: Traffic = field(default_factory=Traffic)
-    sent: tuple[float, float] = (0.0, 0.0)  # bytes until the first step, and until the latest
+    sent: BytesPerStep = field(default_factory=BytesPerStep)
     final: FinalModels = field(default_factory=FinalModels)
     counter: StepCounter = field(default_factory=StepCounter)
     averaged: dict[int, bool] = field(default_factory=dict)  # by model: whether workers average its gradients
@@ -151,8 +151,6 @@ class _Watch:
             return
         self.ends.mark(self.device)
         self._report(self.pace)
-        total = self.traffic.total()
-        self.sent = (self.sent[0] if len(self.ends) > 1 else total), total
         for number, reference in enumerate(self.models):
             if (model := reference()) is not None:
                 gossip = gossip_of(model)
@@ -160,6 +158,7 @@ class _Watch:
                     self.facts["fallback"] = fallback
                 self.averaged[number] = not gossip or bool(fallback)
                 self.facts["method"] = vars(gossip or model).get("method", "gossip" if gossip else self.plan.name)
+        self.sent.add(self.facts.get("fallback", ""), self.traffic.total())
 
     def steps(self) -> int:
         "Training steps so far."
@@ -177,7 +176,6 @@ class _Watch:
     def _note(self) -> dict[str, Any]:
         "What was measured and saved. This is where workers communicate."
         ends = self.ends.times(wait=True)
-        sent = (self.sent[1] - self.sent[0]) / max(1, len(ends) - 1)
         period = self.facts.get("period", 1)  # a step that exchanges is no pause
         period = period if len(ends) > period else 1
         seconds = seconds_a_step(ends[::period])
@@ -187,7 +185,7 @@ class _Watch:
             "period": self.facts.get("period", 1),
             "steps": len(ends),
             "seconds": seconds and seconds / period,
-            "bytes": sent,
+            "bytes": self.sent.mean,
             "has_cable": local_ranks() is not None,
             "averaged": all(self.averaged.values()),
         }
