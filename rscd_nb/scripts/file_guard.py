@@ -58,7 +58,7 @@ def _turn(folder: Path) -> Generator[None]:
 _TRANSIENT = re.compile(  # not files of the user's: devices, and the shared memory of torch and NCCL
     r"/(proc|sys)/.*|/dev/(?!shm/).*|/dev/shm/(torch_\d+_\d+_\d+|nccl-\w{6}|sem\..*|cuda\.shm\..*|psm_\w{8})"
 )
-_BYTECODE = re.compile(r".*/__pycache__/[^/]*\.pyc\.\d+")  # as Python names it while it writes it
+_BYTECODE = re.compile(r".*/__pycache__/[^/]*\.(pyc\.\d+|nb[ci]\.tmp\.\w+)")  # while Python or Numba writes it
 _LARGE = 10**9  # bytes
 
 

@@ -224,7 +224,7 @@ class Baseline:
         "Whether the others are worth having."
         ratio, unit = self.ratio(trial)
         who = f"{self.machines} machines" if self.machines > 1 else f"{self.workers} workers"
-        line = f"with {trial.label}, {who} process {_times(ratio)} times as many {unit} per second as {self.label}"
+        line = f"using {trial.label}, {who} process {_times(ratio)} times as many {unit} per second as {self.label}"
         instead = "omit --machines and --meet" if self.machines > 1 else "give --nproc 1"
         return line + (f", so it is faster without the others: {instead}." if round(ratio, 2) < 1 else ".")
 
