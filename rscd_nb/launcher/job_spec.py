@@ -46,9 +46,9 @@ class JobSpec:
     words: list[list[str]] = field(default_factory=list)  # of a script's command, see `_words_of`
     where: str = field(default_factory=_this_machine)  # two may have one name
     process: int = field(default_factory=os.getpid)  # its launcher
-    gpus: int = field(default_factory=gpu_count)
+    gpus: int = field(default_factory=gpu_count)  # that torch sees
     nccl: str | None = field(default_factory=nccl_version)  # None: this build of torch has none
-    wsl: str = field(default_factory=wsl_networking)
+    wsl: str = field(default_factory=wsl_networking)  # networking mode; empty outside WSL2
 
 
 def difference(

@@ -56,9 +56,12 @@ class Trial:
         return METHODS[CANDIDATES[self.method].method]
 
     @property
+    def has_fallen_back(self) -> bool:
+        return bool(self.spec.wrapper) and self.has_one_model
+
+    @property
     def label(self) -> str:
-        has_fallen_back = self.spec.wrapper and self.has_one_model
-        return CANDIDATES[self.method].label + (f" (fell back to {self.fallback})" if has_fallen_back else "")
+        return CANDIDATES[self.method].label + (f" (fell back to {self.fallback})" if self.has_fallen_back else "")
 
     @property
     def seconds(self) -> float:
@@ -173,7 +176,8 @@ def advice(trials: Sequence[Trial]) -> list[str]:
         lines.append("the script will save one local replica; rscd run --save-mean FILE saves the averaged model.")
     if short := [trial.label for trial in trials if trial.is_too_short]:
         lines.append(f"too few synchronizations to evaluate {' and '.join(short)}; increase --for.")
-    return lines + _doubts(best, [trial for trial in trials if trial is not best and not trial.is_too_short])
+    others = [trial for trial in trials if trial is not best and not (trial.is_too_short or trial.has_fallen_back)]
+    return lines + _doubts(best, others)
 
 
 def _doubts(best: Trial, others: Sequence[Trial]) -> list[str]:
@@ -225,8 +229,8 @@ class Baseline:
         ratio, unit = self.ratio(trial)
         who = f"{self.machines} machines" if self.machines > 1 else f"{self.workers} workers"
         line = f"using {trial.label}, {who} process {_times(ratio)} times as many {unit} per second as {self.label}"
-        instead = "omit --machines and --meet" if self.machines > 1 else "give --nproc 1"
-        return line + (f", so it is faster without the others: {instead}." if round(ratio, 2) < 1 else ".")
+        instead = "without --machines and --meet" if self.machines > 1 else "with --nproc 1"
+        return line + (f", so the script runs faster {instead}." if round(ratio, 2) < 1 else ".")
 
 
 def _times(ratio: float) -> str:
