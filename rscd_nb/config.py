@@ -20,7 +20,7 @@ from shlex import quote
 from typing import Literal, get_args
 
 import tomli_w
-from pydantic import BaseModel, ConfigDict, Field, ValidationError, ValidationInfo, field_validator, model_validator
+from pydantic import BaseModel, ConfigDict, Field, ValidationError, ValidationInfo, field_serializer, field_validator, model_validator
 
 from .core import UserError, expand, is_own, nearest, write_atomic
 from .files import locate, project_folder
@@ -124,15 +124,15 @@ class TrainConfig(_Frozen):
     wire_rank: int = Field(2, ge=1, description="Rank of lowrank compression.")
     sync_every: int = Field(1, ge=1, description="Steps between exchanges; above 1, allreduce is local SGD.")
     order: Literal["awc", "atc"] = Field("awc", description="gossip: awc (adapt while communicating) overlaps an exchange with a whole step; atc (adapt then combine) completes it before its layers' next forward pass.")
-    rounds_per_step: int = Field(1, ge=1, description="gossip with order=atc: consecutive gossip rounds per step. On one-peer-exp, log2(n) rounds average all n workers, up to rounding.")
+    rounds_per_step: int = Field(1, ge=1, description="gossip with order=atc: consecutive gossip rounds per step, or auto: half of log2(replicas), rounded up, as in scripts. On one-peer-exp, log2(n) rounds average all n workers, up to rounding.")
     outer_lr: float = Field(0.7, gt=0, description="diloco: outer learning rate.")
     outer_momentum: float = Field(0.9, ge=0, lt=1, description="diloco: outer Nesterov momentum.")
     fragments: int = Field(1, ge=1, description="diloco: model fragments, exchanged at even intervals over sync_every steps.")
     overlap: int = Field(0, ge=0, description="diloco: steps that overlap an exchange; 0 blocks.")
     full_sync_steps: int = Field(0, ge=0, description="gossip: initial steps that average gradients by All-Reduce instead.")
     sync_epochs: float = Field(1.0, ge=0, description="Fully synchronous epochs before sync_every > 1 and low-rank gradient compression apply. Ignored by diloco.")
-    bucket_mb: int | None = Field(None, ge=1, description="Bucket size in MiB. Unset: 25 (All-Reduce's first: 1); for gossip, the whole model.")
-    between: Literal["workers", "machines"] = Field("workers", description="gossip: every worker exchanges weights, or each machine averages its gradients and one of its workers exchanges weights.")
+    bucket_mb: int | None = Field(None, ge=1, description="Bucket size in MiB. Unset: 25 (All-Reduce's first: 1); for quantized or hierarchical All-Reduce, 2; for gossip, the whole model.")
+    between: Literal["workers", "machines"] = Field("workers", description="gossip and allreduce: every worker communicates, or each machine averages its gradients and one of its workers communicates (with allreduce: hierarchical All-Reduce).")
     shares: Literal["speed", "equal"] = Field("speed", description="between=machines: split a batch by machine speed, measured before the first step, or equally among workers.")
     workers_per_node: int | None = Field(None, ge=1, description="Overrides torchrun's value, to try multi-node topologies on one machine.")
     simulate: int = Field(0, ge=0, description="Workers to simulate in one process; 0 uses real workers.")
@@ -180,6 +180,18 @@ class TrainConfig(_Frozen):
         if isinstance(values, dict) and "every" in values and "sync_every" not in values:
             values = {("sync_every" if name == "every" else name): value for name, value in values.items()}
         return values
+
+    @field_validator("rounds_per_step", mode="wrap")
+    @classmethod
+    def _or_auto(cls, value, validate):
+        "The word stays in names and records. Strategies get a number, see `registry.resolve_rounds`."
+        if isinstance(value, str) and value.isalpha() and value != "auto":
+            raise ValueError("a whole number is needed, or auto")
+        return value if value == "auto" else validate(value)
+
+    @field_serializer("rounds_per_step")
+    def _number_or_auto(self, value) -> int | str:
+        return value
 
     @model_validator(mode="after")
     def _fits(self):

@@ -64,7 +64,7 @@ METHODS = {
         settings={"strategy": "decent-dp"},
         options=("topology", "timeout"),
         wrapper="GossipDataParallel",
-        defaults={"compression": "fp32", "order": "awc", "correct_noise": False, "bucket_cap_mb": 25},
+        defaults={"compression": "fp32", "order": "awc", "correct_noise": False, "bucket_cap_mb": 25, "rounds_per_step": 1},
     ),
 }
 
@@ -126,6 +126,8 @@ def words_of(
 ) -> list[str]:  # such as ["Gossip int2", "ring", "ATC"]
     "The parts of a method's key."
     strategy, every = rule["strategy"], rule["sync_every"]
+    if strategy == "allreduce" and rule.get("between") == "machines":
+        return [f"{strategy_key('ddp-machines')} {rule['wire']}", *_details(rule | {"between": "workers"})]
     names = [_kind(strategy, own_name(rule["wire"]), rule["wire_rank"], every)]
     names += [own_name(rule["topology"])] * (strategy not in ("allreduce", "diloco") and rule["topology"] != "one-peer-exp")
     names += [f"every {every}"] * (every > 1 and not (names[0].startswith("local SGD") or strategy == "diloco"))
@@ -158,7 +160,7 @@ def _details(rule: dict) -> list[str]:
         [f"in {fragments} fragments"] * (fragments > 1)
         + [f"overlap {overlap}"] * (overlap > 0)
         + ["between machines"] * (rule.get("between") == "machines")
-        + [f"{rule.get('rounds_per_step')} rounds"] * (rule.get("rounds_per_step", 1) > 1)
+        + [f"{rule.get('rounds_per_step')} rounds"] * (rule.get("rounds_per_step", 1) != 1)
         + ["ATC"] * (rule.get("order") == "atc")
         + ["corrected"] * bool(rule.get("correct_noise"))
         + ["global moment"] * (rule.get("second_moment") == "global")
@@ -194,6 +196,7 @@ _SETTINGS = {  # in a key -> for a reader
     r"overlap (\d+)": r"\1-step overlap",
     "between machines": "between machines",
     r"(\d+) rounds": r"\1 gossip rounds",
+    "auto rounds": "automatic gossip rounds",
     "ATC|atc": "adapt-then-combine",
     "awc": "adapt-while-communicate",
     "corrected": "noise correction",

@@ -5,7 +5,7 @@
 # %% auto #0
 __all__ = ['STRATEGIES', 'find_strategy', 'check_strategy', 'make_parallel']
 
-# %% ../../nbs/algorithms/registry.ipynb #ebd299bb
+# %% ../../nbs/algorithms/registry.ipynb #758be059
 from torch import nn
 
 from .allreduce import AllReduce
@@ -16,8 +16,10 @@ from .strategy import Parallel
 from ..config import TrainConfig
 from ..core import UserError, find
 from ..distributed.compression import find_wire
-from ..distributed.process_group import World
+from ..distributed.options import rounds_for
+from ..distributed.process_group import World, gather
 from ..distributed.topology import TOPOLOGIES
+from ..distributed.transport import count_machines, count_workers, whereabouts
 
 STRATEGIES: dict[str, type[Parallel]] = {
     "allreduce": AllReduce,
@@ -40,6 +42,26 @@ def find_strategy(
     return strategy
 
 # %% ../../nbs/algorithms/registry.ipynb #eab97b2f
+def resolve_rounds(
+    cfg: TrainConfig,  # of a run
+    world_size: int,  # workers
+    workers_per_node: int,  # as launched, or as overridden
+    machines: int | None = None,  # their number, if the workers have counted them
+) -> TrainConfig:  # raises UserError
+    "The configuration with a number of gossip rounds. Strategies without rounds keep the word, and refuse it."
+    if cfg.rounds_per_step != "auto":
+        return cfg
+    strategy = find_strategy(cfg.strategy)
+    if not issubclass(strategy, Gossip) or strategy.supported_options.get("rounds_per_step") == (1,):
+        return cfg
+    if cfg.order != "atc":
+        raise UserError("train.rounds_per_step auto needs messages that arrive within the step; set train.order=atc.")
+    if cfg.between == "machines":
+        world_size, workers_per_node = machines or count_machines(cfg, world_size) or 1, 1
+    rounds = rounds_for(strategy._topology_now(cfg, world_size, workers_per_node))
+    return cfg.model_copy(update={"rounds_per_step": rounds})
+
+# %% ../../nbs/algorithms/registry.ipynb #beae1add
 def check_strategy(
     cfg: TrainConfig,  # names the strategy, and what belongs to it
     world_size: int,  # workers
@@ -48,7 +70,7 @@ def check_strategy(
     "Refuse a strategy, wire, topology and number of workers that do not go together."
     find_wire(cfg.wire)
     find("train.topology", cfg.topology, TOPOLOGIES)
-    find_strategy(cfg.strategy).check(cfg, world_size, workers_per_node)
+    find_strategy(cfg.strategy).check(resolve_rounds(cfg, world_size, workers_per_node), world_size, workers_per_node)
 
 # %% ../../nbs/algorithms/registry.ipynb #acca8d8b
 def make_parallel(
@@ -61,4 +83,7 @@ def make_parallel(
     strategy = find_strategy(cfg.strategy)
     if world.size < strategy.min_workers:
         return AllReduce(model, cfg, steps_per_epoch, world)
+    counts = cfg.rounds_per_step == "auto" and cfg.between == "machines" and not cfg.workers_per_node
+    machines = len(count_workers(gather(whereabouts()))) if counts else None
+    cfg = resolve_rounds(cfg, world.size, cfg.workers_per_node or world.local_size, machines)
     return strategy(model, cfg, steps_per_epoch, world)

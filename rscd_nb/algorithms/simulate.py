@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from .allreduce import ROUNDED, AllReduce, allreduce_bytes
 from .decentdp import DecentDP, messages_a_step
 from .gossip import Bucket, Gossip
-from .registry import find_strategy, make_parallel
+from .registry import find_strategy, make_parallel, resolve_rounds
 from .strategy import Parallel, copy_of
 from ..config import TrainConfig
 from ..core import UserError
@@ -448,7 +448,10 @@ def make_workers(
     world: World,  # this process among the others
 ) -> Parallel:
     "The configured strategy around a model: this worker of many, or all workers, simulated."
-    return (simulation(cfg) if cfg.simulate else make_parallel)(model, cfg, steps_per_epoch, world)
+    if not cfg.simulate:
+        return make_parallel(model, cfg, steps_per_epoch, world)
+    cfg = resolve_rounds(cfg, cfg.simulate, cfg.workers_per_node or cfg.simulate)
+    return simulation(cfg)(model, cfg, steps_per_epoch, world)
 
 # %% ../../nbs/algorithms/simulate.ipynb #d060b51e
 # Tensors of the model's size that an optimizer keeps.

@@ -63,6 +63,7 @@ MORE_METHODS: dict[str, dict] = {  # that are timed where they are asked for
     "DiLoCo int4 30": settings_of("diloco", sync_every=30),
     "DDP inside machines": {"strategy": "inside"},  # and nothing between them
     "DDP by machines": settings_of("ddp-machines"),  # inside each first, then between them once
+    "DDP by machines int4": settings_of("ddp-machines", wire="int4"),
     **{
         f"{name} int2 between machines{' ATC' * (order == 'atc')}": {"strategy": strategy, "wire": "int2", "order": order, "between": "machines"}
         for name, strategy in (("Gossip", "gossip"), ("GossipDataParallel", "data-parallel"))
@@ -76,7 +77,7 @@ def method_words(
 ) -> str:  # such as "PowerSGD 4"
     "The key of a method, as `in_words` gives it."
     if method["strategy"] in ("none", "inside", "ddp-machines"):
-        return strategy_key(method["strategy"])
+        return strategy_key(method["strategy"]) + (f" {method['wire']}" if "wire" in method else "")
     return in_words(TrainConfig.model_validate(method).model_dump(mode="json"))
 
 # %% ../../nbs/benchmarks/60_bench.ipynb #77a3ca26

@@ -16,6 +16,8 @@ from typing import NamedTuple
 import torch
 
 from ..algorithms.allreduce import BUCKET_MB, FIRST_MB, ROUNDED, powersgd_bytes, ring_factor
+from ..distributed.methods import HIERARCHICAL_BUCKET_MB
+from ..distributed.options import rounds_for
 from ..config import SHARED, TrainConfig
 from ..core import UserError, is_own
 from ..methods import display_names, line_styles
@@ -73,7 +75,7 @@ class Traffic(NamedTuple):
     swaps: bool = False  # True if a pair swaps its messages; False if it sums them, in two turns
     steps: int = 1  # that an exchange has to arrive, if it hides behind steps
     first_mb: float = math.inf  # MiB of the first message, if it is smaller than the others
-    rounds: int = 1  # exchanges of a weight in a step, one after the other; all but the first hide behind nothing
+    rounds: int = 1  # exchanges of a weight in a step, one after the other; all but the first hide behind nothing; 0: as `rounds_for` has it
     inside: float = 0  # gradients that a machine's workers average, as a multiple of a message; 0: each worker sends for itself
 
 
@@ -84,9 +86,12 @@ def traffic_of(
     strategy, wire, every = rule["strategy"], rule.get("wire", "fp32"), rule.get("sync_every", 1)
     if strategy == "none":
         return None
-    if strategy == "ddp-machines":  # DDP's buckets, in bf16
+    if strategy == "ddp-machines" and wire not in ROUNDED:  # DDP's buckets, in bf16
         return Traffic("complete", True, 1, "backward", BUCKET_MB / 2, swaps=True, first_mb=FIRST_MB / 2, inside=2)
     of_fp32 = BITS.get(wire, 32) / 32  # buckets are filled by weights, and a message of few bits is smaller
+    of_machines = strategy == "ddp-machines" or rule.get("between") == "machines"
+    if strategy in ("allreduce", "ddp-machines") and (of_machines or wire in ROUNDED) and not rule.get("gathers"):  # hierarchical All-Reduce
+        return Traffic("complete", True, 1, "backward", of_fp32 * (rule.get("bucket_mb") or HIERARCHICAL_BUCKET_MB), swaps=True, inside=of_machines / of_fp32)
     if strategy == "allreduce":
         bucket = math.inf if wire == "lowrank" else of_fp32 * (rule.get("bucket_mb") or BUCKET_MB)
         first = math.inf if wire == "lowrank" or rule.get("bucket_mb") else of_fp32 * FIRST_MB
@@ -96,9 +101,17 @@ def traffic_of(
     if strategy == "diloco":
         overlap = rule.get("overlap", 0)
         return Traffic("complete", sums, every, "step" if overlap else "nothing", math.inf, rule.get("fragments", 1), swaps=True, steps=max(1, overlap))
-    just_in_time = rule.get("order") == "atc"
+    just_in_time, rounds = rule.get("order") == "atc", rule.get("rounds_per_step", 1)
     inside = 1 / of_fp32 if rule.get("between") == "machines" else 0
-    return Traffic(rule.get("topology") or "one-peer-exp", sums, every, "backward" if just_in_time else "step", of_fp32 * (rule.get("bucket_mb") or math.inf), 1 if strategy == "decent-dp" else every, swaps=strategy != "decent-dp", rounds=rule.get("rounds_per_step", 1), inside=inside)
+    return Traffic(rule.get("topology") or "one-peer-exp", sums, every, "backward" if just_in_time else "step", of_fp32 * (rule.get("bucket_mb") or math.inf), 1 if strategy == "decent-dp" else every, swaps=strategy != "decent-dp", rounds=0 if rounds == "auto" else rounds, inside=inside)
+
+
+def _with_rounds(traffic: Traffic, workers: int, per_node: int) -> Traffic:
+    "With a number of rounds, if that depends on the workers."
+    if traffic.rounds:
+        return traffic
+    replicas = (math.ceil(workers / per_node), 1) if traffic.inside else (workers, per_node)
+    return traffic._replace(rounds=rounds_for(make_topology(traffic.topology, *replicas)))
 
 # %% ../../nbs/benchmarks/67_cost.ipynb #fc50e961
 def message_bytes(
@@ -106,7 +119,8 @@ def message_bytes(
     parameters: int,  # weights of the model
 ) -> float | None:  # None: it cannot be told from these
     "Size of a message that holds the whole model, or its whole gradient."
-    wire = "bf16" if rule.get("strategy") == "ddp-machines" else rule.get("wire", "fp32")
+    wire = rule.get("wire", "fp32")
+    wire = "bf16" if rule.get("strategy") == "ddp-machines" and wire not in ROUNDED else wire
     return parameters * BITS[wire] / 8 if wire in BITS and rule.get("second_moment") not in SHARED else None
 
 
@@ -116,6 +130,7 @@ def times_sent(
     per_node: int,  # on each node
 ) -> float:
     "Messages that a worker sends in the exchanges of a step, on average over the topology's rounds; in one exchange: 2 (m - 1) / m in a ring of m that sums, m - 1 in one that gathers, 1 in a pair."
+    traffic = _with_rounds(traffic, workers, per_node)
     if traffic.inside and workers % per_node:  # unlike machines, which meet in pairs
         return traffic.rounds
     if traffic.inside:  # one worker sends for a machine
@@ -218,6 +233,7 @@ def step_seconds(
     traffic = traffic_of(rule)
     if not traffic:
         return machines.compute + work
+    traffic = _with_rounds(traffic, machines.workers, machines.per_node)
     rounds = round_seconds(machines, traffic, message / traffic.parts)
     steps = [[rounds[(traffic.rounds * k + later) % len(rounds)] for later in range(traffic.rounds)] for k in range(len(rounds))]
     return sum(_with_exchange(machines.compute, first, traffic, message / traffic.parts) + sum(others) for first, *others in steps) / len(steps) + inside_seconds(machines, traffic, message) + work

@@ -62,7 +62,7 @@ def bench_scaling(
     facts = {k: v for k, v in benches[0].items() if k not in ("kind", "workers", "latency", "rows", "methods")}
     facts |= {share: max(bench[share] for bench in benches) for share in ("others", "stolen")}
     rows = [{"workers": n, "asked": wait} | row for (n, wait), bench in zip(cells, benches) for row in _by_round(bench)]
-    return {"kind": "bench-scaling"} | facts | {"methods": methods, "rows": rows}
+    return {"kind": "bench-scaling", "gathers": False} | facts | {"methods": methods, "rows": rows}
 
 
 def _by_round(
@@ -89,7 +89,8 @@ def predictions(
     "Median seconds a step of every cell beside the predicted ones, and the error relative to the measured."
     rows = pd.DataFrame(record["rows"])
     cells = rows.groupby(["workers", "asked", "mbit", "method"], sort=False)[["seconds", "computing", "speed", "latency", "theory"]].median().reset_index()
-    cells["model"] = [_model(record["methods"][row.method], row) for row in cells.itertuples()]
+    scheme = {"gathers": record.get("gathers", True)}  # in records without the key, quantized All-Reduce was an all-gather
+    cells["model"] = [_model(record["methods"][row.method] | scheme, row) for row in cells.itertuples()]
     middle = sorted(set(cells["workers"]))[len(set(cells["workers"])) // 2]
     cells["calibration"] = (cells["mbit"] == cells["mbit"].max()) & (cells["asked"] == cells["asked"].min()) & (cells["workers"] == middle)
     at = cells[cells["calibration"]].set_index("method")

@@ -25,6 +25,7 @@ from ..algorithms.strategy import Parallel
 from ..config import TrainConfig
 from ..core import UserError, cores
 from ..distributed.data_parallel import GossipDataParallel
+from ..distributed.devices import is_gpu, record_event
 from ..distributed.methods import parallelize
 from ..distributed.process_group import World
 from ..models.model import make_model
@@ -92,7 +93,12 @@ class InScript(Alone):
     def __init__(self, model: nn.Module, cfg: TrainConfig, steps_per_epoch: int, world: World) -> None:
         super().__init__(model, cfg, steps_per_epoch, world)
         self._wrapped = GossipDataParallel(
-            self.model, compression=cfg.wire, order=cfg.order, topology=cfg.topology, between=cfg.between
+            self.model,
+            compression=cfg.wire,
+            order=cfg.order,
+            topology=cfg.topology,
+            between=cfg.between,
+            rounds_per_step=cfg.rounds_per_step,
         )
         self._forward, self.topology = self._wrapped, self._wrapped.topology
 
@@ -123,10 +129,15 @@ class ByMachines(Alone):
 
     def __init__(self, model: nn.Module, cfg: TrainConfig, steps_per_epoch: int, world: World) -> None:
         super().__init__(model, cfg, steps_per_epoch, world)
+        wire = cfg.wire if "wire" in cfg.model_fields_set else "bf16"
         with warnings.catch_warnings(action="ignore", category=FutureWarning):  # as in `AllReduce`
             self._forward = parallelize(
-                self.model, "ddp-machines", gradient_as_bucket_view=True, broadcast_buffers=False
+                self.model, "ddp-machines", compression=wire, gradient_as_bucket_view=True, broadcast_buffers=False
             )
+
+    @property
+    def bytes_sent(self) -> float:
+        return self.steps * vars(self._forward)["bytes_a_step"]
 
 
 _MAKERS = {  # what is no strategy of a run
@@ -178,8 +189,8 @@ def clock(
     device: torch.device,  # that computes
 ) -> float:  # seconds
     "The time, once the device has computed all that it was told to. Messages may be under way, as on a CPU."
-    if device.type == "cuda":
-        torch.cuda.current_stream(device).synchronize()
+    if event := record_event(device):
+        event.synchronize()
     return time.perf_counter()
 
 
@@ -217,7 +228,7 @@ def time_steps(
 
     topology = getattr(parallel, "topology", None)
     period = every * (len(topology.rounds) if topology else 1)  # rounds may differ: some stay within a node
-    if device.type == "cuda":  # NCCL connects two workers at their first message
+    if is_gpu(device):  # NCCL connects two workers at their first message
         run(period)
     guess = run(max(2, every))
     block = period if period <= 32 else every  # a random matching has too many

@@ -20,6 +20,7 @@ from torch.nn.functional import cross_entropy
 from ..algorithms.strategy import Parallel
 from ..config import TrainConfig
 from ..core import UserError
+from ..distributed.devices import fork_rng, synchronize
 from ..distributed.process_group import gather
 from .checkpoint import topology_groups
 from .rejoin import who_trains
@@ -92,8 +93,7 @@ def step_seconds(
             with torch.autocast(device.type, dtype, enabled=cfg.precision != "fp32"):
                 logits = model(batch)
             cross_entropy(logits.float(), labels).backward()
-            if device.type == "cuda":
-                torch.cuda.synchronize()
+            synchronize(device)
             times.append(time.perf_counter() - began)
     except torch.OutOfMemoryError:
         return 0.0
@@ -141,7 +141,7 @@ def images_of_workers(
     can_weigh = len(sizes) > 1 and cfg.shares == "speed" and in_pairs
     if can_weigh:
         device = parallel.world.device
-        with torch.random.fork_rng([device] if device.type == "cuda" else []):
+        with fork_rng(device):
             model = make().to(device).train()
             images = _by_speed(cfg, sizes, lambda images: step_seconds(cfg, model, images, device))
     else:

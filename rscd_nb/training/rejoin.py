@@ -58,6 +58,7 @@ _OF_PEERS = (
     "moment",
     "powersgd",
     "errors",
+    "feedback",
     "machines",
     "rng",
 )  # keys of a state

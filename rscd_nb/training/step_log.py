@@ -17,6 +17,7 @@ from torch import Tensor
 
 from ..algorithms.strategy import ConsensusSample, Parallel
 from ..core import UserError
+from ..distributed.devices import synchronize
 from ..distributed.process_group import raise_on_all_ranks
 from .agreement import Trouble
 from .pauses import Stopwatch
@@ -85,8 +86,7 @@ class StepLog:
         self.trouble.hear()
         with raise_on_all_ranks():
             self._write_consensus(self.parallel.steps // every * every)
-        if device.type == "cuda":
-            torch.cuda.synchronize()
+        synchronize(device)
         self.progress.loss = self.total.item()
         self.progress.seconds += self.watch.slowest(device)
 
