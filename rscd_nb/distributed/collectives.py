@@ -51,16 +51,17 @@ def average_(
     note_progress()
     wide = [torch.promote_types(t.dtype, torch.float32) for t in tensors]
     for dtype in dict.fromkeys(wide):  # in the same order on all workers
-        for run in _in_chunks([t for t, its in zip(tensors, wide) if its == dtype]):
+        runs = _in_chunks([t for t, its in zip(tensors, wide) if its == dtype])
+        buffer = runs[0][0].new_empty(max(sum(t.numel() for t in run) for run in runs), dtype=dtype)
+        for run in runs:
             sizes = [t.numel() for t in run]
-            flat = torch.empty(sum(sizes), dtype=dtype, device=run[0].device)
+            flat = buffer[: sum(sizes)]
             pieces = [piece.view(t.shape) for t, piece in zip(run, flat.split(sizes))]
             torch._foreach_copy_(pieces, run)
             with record_function("step/waiting"):
                 dist.all_reduce(flat, group=group)
             flat /= dist.get_world_size(group)
             torch._foreach_copy_(run, pieces)
-            del flat, pieces
 
 # %% ../../nbs/distributed/collectives.ipynb #8e7c290f
 def local_mean(tensors: Iterable[Tensor]) -> Tensor:

@@ -362,6 +362,7 @@ class HierarchicalAllReduce:
         self._started: list[int] = []  # segments that are not decoded yet
         self._finite: list[Tensor] = []  # of each segment that has arrived
         self._kept: Tensor | None = None  # the shards' errors before this pass, if there is a loss scale
+        self._to_first: _Transfer | None = None  # the latest segment, from a worker that is not the first
         self._tag = 0
         if self.form.has_feedback:
             watch_scalers()
@@ -424,8 +425,7 @@ class HierarchicalAllReduce:
         segment, route = self._segments[k], self._route
         values = segment.pack(self._gradients, self.device)
         if route.inside:
-            with record_function("step/waiting"):
-                dist.reduce(values, route.firsts[route.me], group=route.inside)
+            self._sum_inside(values, route.inside, self._tag + 2 * k)
         if route.is_nccl:
             self._exchanges[k] = self._new_exchange(k)
         if self._kept is not None:
@@ -437,6 +437,22 @@ class HierarchicalAllReduce:
         if route.is_nccl:
             self._send_back(k)
             self._receive(k)
+
+    def _sum_inside(self, values: Tensor, inside: dist.ProcessGroup, tag: int) -> None:
+        "Add the values of the machine's other workers to those of the first. Gloo's `reduce` costs twice the CPU time."
+        first, *others = dist.get_process_group_ranks(inside)
+        if self._route.is_nccl:
+            dist.reduce(values, first, group=inside)
+        elif self._route.is_first:
+            theirs = torch.empty_like(values)
+            for rank in others:
+                _Transfer({rank: theirs}, inside, tag, is_nccl=False).wait()
+                values += theirs
+        else:
+            previous, self._to_first = self._to_first, _Transfer({}, inside, tag, is_nccl=False)
+            self._to_first.send({first: values})
+            if previous:
+                previous.wait()
 
     def _send_back(self, k: int) -> None:
         if self._route.is_first:
@@ -475,6 +491,8 @@ class HierarchicalAllReduce:
         with self._stream.after(record_event(self.device)):
             for k in list(self._missing):
                 self._start(k)
+            if self._to_first:
+                self._to_first.wait()
             for stage in () if self._route.is_nccl else (self._send_back, self._receive):
                 for k in list(self._started):
                     stage(k)
@@ -483,7 +501,7 @@ class HierarchicalAllReduce:
             for k in list(self._started):
                 self._decode(k)
         self._stream.join()
-        self._gradients, self._finite, self._kept = {}, [], None
+        self._gradients, self._finite, self._kept, self._to_first = {}, [], None, None
 
     def state_dict(self) -> dict[str, Any]:
         "This worker's error feedback."
