@@ -10,7 +10,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import pairwise
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import torch
 import torch.distributed as dist
@@ -551,7 +551,8 @@ def register_hierarchical(
     tables = (m for m in model.modules() if isinstance(m, (nn.Embedding, nn.EmbeddingBag)) and m.sparse)
     sparse = {id(p) for table in tables for p in table.parameters(recurse=False)}
     dense = [p for p in params if id(p) not in sparse]
-    reducer = HierarchicalAllReduce(dense, model.process_group, compression, machine, **options)
+    group = cast(dist.ProcessGroup, model.process_group)
+    reducer = HierarchicalAllReduce(dense, group, compression, machine, **options)
     model.register_comm_hook(_HookState(reducer), _hierarchical_hook)
     return reducer
 
