@@ -117,6 +117,8 @@ def _renewed(state: dict) -> dict:
     "A worker's state in today's words: earlier versions had others for what is pending and what wires remember, and no shared moments."
     if "in_flight" in state:
         state["pending"] = state.pop("in_flight")
+    if "errors" in state:  # of quantized All-Reduce, which had no error of the sum and no loss scale
+        state.setdefault("feedback", {})
     for bucket in state.get("buckets", ()):
         if "links" in bucket:
             bucket["wire"], bucket["pending"] = bucket.pop("links"), bucket.pop("in_flight")
