@@ -54,9 +54,10 @@ def allreduce_bytes(
     full = min(parallel.steps, parallel.sync_steps) if cfg.sync_every > 1 or cfg.wire == "lowrank" else 0
     after = parallel.steps // cfg.sync_every - full // cfg.sync_every
     if cfg.between == "machines":
-        if len(parallel.machines) < 2:
+        machines = len(parallel.machines) or workers // (cfg.workers_per_node or workers)  # real ones, or simulated
+        if machines < 2:
             return ring_factor(workers) * parallel.steps * whole
-        workers = len(parallel.machines)
+        workers = machines
     if cfg.wire in ROUNDED:
         return ring_factor(workers) * after * rounded_bytes(shapes, cast(type[Quantized], WIRES[cfg.wire]).bits)
     message = {"fp32": whole, "bf16": whole / 2}.get(cfg.wire) or powersgd_bytes(shapes, cfg.wire_rank)

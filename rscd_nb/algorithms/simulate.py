@@ -327,12 +327,11 @@ class SimulatedAllReduce(Simulated):
 
     def __init__(self, model: nn.Module, cfg: TrainConfig, steps_per_epoch: int, world: World):
         super().__init__(model, cfg, steps_per_epoch, world)
-        if cfg.between == "machines":
-            self.machines = equal_machines(cfg.simulate, cfg.workers_per_node or cfg.simulate)
-        sizes = self.machines or (1,) * cfg.simulate
-        is_hierarchical = len(sizes) > 1 and (bool(self.machines) or cfg.wire in ROUNDED)
+        has_machines = cfg.between == "machines"
+        sizes = equal_machines(cfg.simulate, (cfg.workers_per_node or cfg.simulate) if has_machines else 1)
+        is_hierarchical = len(sizes) > 1 and (has_machines or cfg.wire in ROUNDED)
         self._hierarchy = SimulatedHierarchy(self.parameters, sizes, cfg.wire) if is_hierarchical else None
-        in_bf16 = cfg.wire == "bf16" and not self.machines
+        in_bf16 = cfg.wire == "bf16" and not has_machines
         self._rounds = in_bf16 or is_hierarchical  # each worker's gradient by itself
         change: dict = {"wire": "lowrank" if cfg.wire == "lowrank" else "fp32"}
         change |= {} if self._rounds else {"accumulate": cfg.accumulate * cfg.simulate}
