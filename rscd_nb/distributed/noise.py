@@ -187,13 +187,6 @@ def remembers_squares(
     return any(decay_of(group) for group in optimizer.param_groups for decay_of in _MEMORIES.values())
 
 
-def finds_squares(
-    optimizer: Optimizer,  # that has stepped
-) -> bool:
-    "Tell whether an optimizer keeps its squares by a known name."
-    return any(state.keys() & _MEMORIES.keys() for state in optimizer.state.values() if isinstance(state, dict))
-
-
 @torch.no_grad()
 def remove_noise(
     optimizer: Optimizer,  # any; one that remembers no squares is left as it is
