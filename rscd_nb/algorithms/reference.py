@@ -207,7 +207,8 @@ def allreduce(
 ) -> None:  # raises ValueError
     "Train virtual workers as `AllReduce` would."
     refuse(cfg, wire=("fp32", "int8", "int4", "int2"), rounds_per_step=(1,))
-    mean = average if cfg.wire == "fp32" else RoundedAverage(cfg, rounds_sum=len(workers) > 2)
+    is_exact = cfg.wire == "fp32" or len(workers) == 1  # a single worker sends nothing
+    mean = average if is_exact else RoundedAverage(cfg, rounds_sum=len(workers) > 2)
     update = Update(workers, cfg, steps_per_epoch, len(workers) if cfg.sync_every > 1 else 1)
     sync_steps = round(cfg.sync_epochs * steps_per_epoch)
     for t in range(steps):
