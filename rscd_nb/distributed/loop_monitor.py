@@ -230,7 +230,7 @@ class LoopMonitor:
             return
         with self._workers.communication():
             self._notify_join()
-            self.send_late()
+            self.send_late(may_mix=True)
             if self.was_replaced and self._buckets and self._have_all_loaded():
                 for bucket in self._buckets:
                     self._remember_weights(bucket)
@@ -279,13 +279,17 @@ class LoopMonitor:
                 self._late.append(bucket)
         self._engine.after_update([bucket for bucket in due if not bucket.is_sent_late])
 
-    def send_late(self) -> None:
+    def send_late(
+        self,
+        may_mix: bool = False,  # whether several gossip rounds may change weights now: an update follows
+    ) -> None:
         "Start the exchanges that waited for the loop to change weights."
         if self._late:
             for bucket in self._late:
                 bucket.is_sent_late = bucket.is_changed(is_training=True)
             late, self._late = self._late, []
-            with self._workers.communication():
+            is_deferred = self.model.rounds_per_step > 1 and not may_mix
+            with self._workers.communication(), _deferred([b for b in late if b.is_sent_late and is_deferred]):
                 self._engine.after_update(late)
 
     def meet(self, call: str) -> None:
