@@ -34,17 +34,19 @@ LONGEST = (  # begin first, so that no core is idle at the end; each of xdist's 
     "scripts/run",
     "52_launch",
     "slow/compare",
+    "slow/all_devices",
     "slow/stored",
     "reports",
     "inference/export",
     "gossip",
     "data_parallel",
+    "devices",
     "process_group",
     "43_rejoin",
     "light",
 )
 DISTRIBUTED = (  # how their names begin
-    r"07_torch_patches|distributed/|algorithms/|8[23]_|"
+    r"07_torch_patches|distributed/|algorithms/|8[23]_|devices|pretend_gpu|"
     r"jobs/machines|launcher/(agent|job_spec|rendezvous)|scripts/(patch_ddp|worker)"
 )
 PAGES = ("index.ipynb", "method.ipynb", "results.ipynb", "runs_method.ipynb", "runs_results.ipynb")  # of reports

@@ -8,7 +8,7 @@ import pretend_gpu
 import torch
 import torch.distributed as dist
 from device_fixture import Case, Results
-from device_training import SETTINGS, Normalized
+from device_training import ORDINARY, SETTINGS, Normalized
 from torch import Tensor, nn
 
 from rscd_nb.distributed.methods import parallelize
@@ -41,7 +41,7 @@ class Matrices(nn.Module):
 
 
 def _count(setting: str, dtype: torch.dtype, shape: tuple[int, int, int], wraps: bool, device: torch.device) -> Any:
-    """Counts of the sixth and seventh step; the engine checks a loop in steps 1, 2, 4, 8 and so on."""
+    """Counts of two ordinary steps."""
     gc.collect()
     before, (method, options) = pretend_gpu.memory["now"], SETTINGS[setting]
     model = Matrices(*shape).to(device, dtype)
@@ -56,7 +56,7 @@ def _count(setting: str, dtype: torch.dtype, shape: tuple[int, int, int], wraps:
         optimizer.step()
         return pretend_gpu.memory["now"]
 
-    for _ in range(5 if wraps else 1):
+    for _ in range(ORDINARY.start if wraps else 1):
         step()
     pretend_gpu.kernels.clear()
     pretend_gpu.waits.clear()

@@ -4,9 +4,9 @@ import unittest
 from itertools import combinations
 from typing import Any
 
+import pretend_gpu
 import pretend_nccl
 import torch
-import torch.distributed as dist
 from device_fixture import Results, why_unavailable
 from device_training import TOLERANCES, batch, difference, flat, network
 from torch import Tensor, nn
@@ -136,9 +136,9 @@ def launches(compression: str, device: torch.device) -> list[tuple[str, str, str
     options = {"find_unused_parameters": True, "bucket_cap_mb": 0.01}
     model = parallelize(module, "ddp-machines", compression=compression, **options)
     pretend_nccl.launches.clear()
-    for _ in range(3):
-        model(torch.randn(4, 64, device=device)).sum().backward()
-    dist.all_reduce(torch.zeros(1, device=device))
+    with pretend_gpu.PinnedInCpp():
+        for _ in range(3):
+            model(torch.randn(4, 64, device=device)).sum().backward()
     return list(pretend_nccl.launches)
 
 

@@ -16,7 +16,8 @@ from torch import Tensor, nn
 from rscd_nb.distributed.data_parallel import GossipDataParallel
 from rscd_nb.distributed.methods import parallelize
 
-STEPS, SAVED_AFTER, OVERFLOW_IN = 7, 5, 3
+STEPS, SAVED_AFTER, OVERFLOW_IN = 6, 3, 3
+ORDINARY = range(4, 6)  # the engine inspects the loop in its first four steps, and then ever more rarely
 # For `difference`. Inputs that are off by one rounding error give up to 0.00002 and 0.045.
 TOLERANCES = {torch.float32: 0.02, torch.bfloat16: 0.12}
 SETTINGS: dict[str, tuple[str, dict[str, Any]]] = {  # a method and its options
@@ -122,8 +123,9 @@ def train(setting: str, variant: Variant, device: torch.device) -> dict[str, Any
     found: dict[str, Any] = {"start": flat(training.model.parameters())}
     training.run(range(SAVED_AFTER))
     saved = training.save() if isinstance(training.model, GossipDataParallel) else None
+    training.run(range(SAVED_AFTER, ORDINARY.start))
     pretend_gpu.waits.clear()
-    found |= {"end": training.run(range(SAVED_AFTER, STEPS)), "scale": training.scaler.get_scale()}
+    found |= {"end": training.run(ORDINARY), "scale": training.scaler.get_scale()}
     found["waits"] = {line: count for line, count in pretend_gpu.waits.items() if line != "script"}
     if saved:
         found["averaged"] = training.averaged()

@@ -22,6 +22,7 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch.utils import backend_registration
+from torch.utils._python_dispatch import TorchDispatchMode
 
 NAME = "pretend"
 aten: Any = torch.ops.aten
@@ -268,6 +269,13 @@ def _may_pin(factory: Callable) -> Callable:
         return _pin(factory(*args, **kwargs)) if pin_memory else factory(*args, **kwargs)
 
     return make
+
+
+class PinnedInCpp(TorchDispatchMode):
+    """A context in which torch's C++ code can pin memory, as DDP does with `find_unused_parameters`."""
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        return _is_pinned(args[0]) if func is aten.is_pinned.default else _may_pin(func)(*args, **kwargs or {})
 
 
 def _from_dlpack(tensor: Tensor) -> Tensor:

@@ -55,7 +55,8 @@ def nccl_version() -> str | None:
     "Version of the NCCL library that torch has loaded, such as 2.30.7; None if it has none."
     if not torch.distributed.is_nccl_available():
         return None
-    return ".".join(map(str, torch.distributed.ProcessGroupNCCL.get_runtime_nccl_version()))
+    nccl: Any = torch.distributed.ProcessGroupNCCL  # its stub takes a static method for an instance's
+    return ".".join(map(str, nccl.get_runtime_nccl_version()))
 
 # %% ../../nbs/distributed/devices.ipynb #1fdf95cc
 def has_graphs(device: torch.device) -> bool:

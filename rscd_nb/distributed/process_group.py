@@ -30,6 +30,7 @@ from loguru import logger
 from torch.distributed.elastic.multiprocessing.errors import get_error_handler
 
 from ..core import UserError
+from .devices import set_device
 
 # %% ../../nbs/distributed/process_group.ipynb #71cd6f42
 _TRIM_THRESHOLD, _TOP_PAD, _MMAP_THRESHOLD = -1, -2, -3
@@ -444,8 +445,7 @@ def process_group(
     "Membership in the process group. A UserError names a silent worker; one that ends raises PeerLost in the others."
     os.environ.setdefault("NCCL_LAUNCH_ORDER_IMPLICIT", "1")  # or communicators that are in use at once may lock up
     keep_freed_memory(world.device.type)
-    if world.device.type == "cuda":
-        torch.cuda.set_device(world.device)
+    set_device(world.device)
     attempt = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")
     wait, naming = split_timeout(timeout)
     name = f"attempt-{attempt}/group-{next(_groups)}"
