@@ -52,6 +52,16 @@ def _open(kind: str, rank: int) -> tuple[torch.device, str]:
     return torch.device("cpu"), "gloo"
 
 
+def _end_case(device: torch.device) -> None:
+    """Wait for all workers, and destroy the case's process groups: each NCCL communicator holds GPU memory."""
+    gc.collect()  # models finish their exchanges
+    dist.all_reduce(done := torch.zeros(1, device=device))
+    done.item()
+    for group in list(dist.distributed_c10d._world.pg_map):
+        if group is not dist.group.WORLD:
+            dist.destroy_process_group(group)
+
+
 def _work(kind: str, rank: int, workers: int, each: int, cases: dict[str, Case], folder: Path) -> None:
     os.environ.update(GLOO_SOCKET_IFNAME="lo", NCCL_SOCKET_IFNAME="lo", NCCL_LAUNCH_ORDER_IMPLICIT="1")
     os.environ.update(LOCAL_RANK=str(rank % each), LOCAL_WORLD_SIZE=str(each))
@@ -67,8 +77,7 @@ def _work(kind: str, rank: int, workers: int, each: int, cases: dict[str, Case],
             faulthandler.dump_traceback_later(TIMEOUT, exit=True, file=sys.__stderr__ or 2)
             torch.manual_seed(0)
             torch.save(cases[name](device), result := io.BytesIO())
-            dist.all_reduce(done := torch.zeros(1, device=device))
-            done.item()  # all have finished the case
+            _end_case(device)
             (folder / f"{number}-{rank}.pt").write_bytes(result.getvalue())
         store.set(f"finished/{rank}", "")
         store.wait([f"finished/{other}" for other in range(workers)])

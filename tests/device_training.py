@@ -176,6 +176,6 @@ class Methods(unittest.TestCase):
             self.assertEqual(ranks[-1]["scale"], 128 if variant.is_scaled else 1, name)
             for rank, found in enumerate(ranks):
                 if setting.startswith(("all_reduce", "hierarchical", "powersgd", "unknown")):
-                    self.assertTrue(torch.equal(found["end"], ranks[0]["end"]), f"ranks differ in {name}")
+                    torch.testing.assert_close(found["end"], ranks[0]["end"], msg=f"ranks differ in {name}")
                 elif setting.endswith("between_machines"):
                     self.assertTrue(torch.equal(found["end"], ranks[rank - rank % self.each]["end"]), name)

@@ -66,7 +66,8 @@ class _Group(dist.ProcessGroup):
             raise ValueError(f"Tensors must be contiguous: {name} at {where()}")
         if any(t.dtype == torch.int16 for t in tensors) and name not in ("send", "recv"):
             raise TypeError(f"Input tensor data type is not supported for NCCL process group: {name} at {where()}")
-        launches.append((threading.current_thread().name, self.group_name, name))
+        pair = f" {sorted([self.rank(), args[1]])}" if name in ("send", "recv") else ""  # others take no part in these
+        launches.append((threading.current_thread().name, self.group_name + pair, name))
         if name in ("send", "recv"):
             args = (*args[:2], 0)  # NCCL ignores tags
         elif name == "barrier":

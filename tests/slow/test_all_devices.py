@@ -1,0 +1,25 @@
+"""Every method in every variant on the pretend GPU, and the manual's table of memory."""
+
+import unittest
+from pathlib import Path
+
+import device_training
+from device_costs import memory_table
+from device_fixture import why_unavailable
+
+PAGE = Path(__file__).resolve().parents[2] / "docs" / "gpus.md"
+
+
+class TwoWorkers(device_training.Methods):
+    workers, each = 2, 1
+
+
+class TwoByTwoWorkers(device_training.Methods):
+    workers, each = 4, 2
+
+
+@unittest.skipIf(why_unavailable("pretend"), why_unavailable("pretend"))
+class Manual(unittest.TestCase):
+    def test_table_of_memory(self) -> None:
+        table = memory_table()
+        self.assertTrue(table in PAGE.read_text(encoding="utf-8"), f"docs/gpus.md should have this table:\n{table}")

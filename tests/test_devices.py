@@ -1,0 +1,91 @@
+"""The engine on a device other than the CPU: on the pretend GPU, and on real GPUs with NCCL if there are two or more.
+
+    pytest --noconftest tests/test_devices.py -k Cuda -v
+
+tests/slow/test_all_devices.py runs on the pretend GPU all variants that real GPUs run here."""
+
+import ast
+import unittest
+from functools import partial
+from itertools import cycle
+from pathlib import Path
+
+import device_loops
+import device_training
+import torch
+from device_costs import added, largest, memory_of
+from device_fixture import Results, why_unavailable
+from device_training import SETTINGS, VARIANTS
+
+PACKAGE = Path(__file__).resolve().parent.parent / "rscd_nb"
+# CUDA has no kernel with which GradScaler could unscale bf16 gradients.
+ON_CUDA = dict.fromkeys(SETTINGS, [v for v in VARIANTS if not (v.is_scaled and v.dtype == torch.bfloat16)])
+
+
+class CudaTwoWorkers(device_training.Methods):
+    kind, variants = "cuda", ON_CUDA
+
+
+class CudaTwoByTwoWorkers(device_training.Methods):
+    kind, variants, workers, each = "cuda", ON_CUDA, 4, 2
+
+
+class CudaLoops(device_loops.Loops):
+    kind = "cuda"
+
+
+class PretendTwoWorkers(device_training.Methods):
+    variants = {setting: [variant] for setting, variant in zip(SETTINGS, cycle(VARIANTS[:2]))}
+
+
+class PretendTwoByTwoWorkers(device_training.Methods):
+    variants, workers, each = {"hierarchical_int4": VARIANTS[:1], "gossip_between_machines": VARIANTS[1:2]}, 4, 2
+
+
+class PretendLoops(device_loops.Loops):
+    kind = "pretend"
+
+
+@unittest.skipIf(why_unavailable("pretend"), why_unavailable("pretend"))
+class PretendCounts(unittest.TestCase):
+    def test_kernels_do_not_grow_with_the_tensors(self) -> None:
+        shapes = {"few": (7, 23, 128), "as in ResNet-50": (161, 1, 128)}
+        for dtype in (torch.float32, torch.bfloat16):
+            results = Results("pretend", {name: partial(added, "gossip", dtype, s) for name, s in shapes.items()})
+            few, many = (largest(results[name]) for name in shapes)
+            self.assertLessEqual(many["kernels"], few["kernels"], dtype)
+            self.assertLessEqual(many["kernels"], 100, dtype)
+            self.assertEqual(many["waits"], 0, dtype)
+
+    def test_memory(self) -> None:
+        results = Results("pretend", {setting: memory_of(setting) for setting in ("gossip", "diloco", "local_sgd")})
+        gossip, diloco, local_sgd = (largest(results[setting]) for setting in ("gossip", "diloco", "local_sgd"))
+        self.assertLessEqual(gossip["lasting"], 9)
+        self.assertLessEqual(gossip["peak"], 12)
+        self.assertLessEqual(diloco["lasting"], 13.5)  # the global weights, momentum, error feedback and messages
+        self.assertLessEqual(local_sgd["lasting"], 12.5)  # the global weights and two messages
+        for counts in (diloco, local_sgd):
+            self.assertLessEqual(counts["peak"], counts["lasting"] + 3)
+
+    def test_one_launch_order(self) -> None:
+        results = Results("pretend", {name: partial(device_loops.launches, name) for name in ("bf16", "int4")}, 4, 2)
+        for ranks in (results["bf16"], results["int4"]):
+            self.assertLessEqual({"reduce", "send", "allreduce"}, {operation for _, _, operation in ranks[0]})
+            self.assertEqual({thread for launched in ranks for thread, _, _ in launched}, {"MainThread"})
+            self.assertEqual(device_loops.disagreements(ranks), [])
+
+
+def asks_for_cuda(node: ast.AST) -> bool:
+    if isinstance(node, ast.Attribute):
+        return node.attr in ("cuda", "is_cuda")
+    if isinstance(node, (ast.Import, ast.ImportFrom)):
+        return "cuda" in ast.unparse(node).replace(".", " ").split()
+    return isinstance(node, ast.Constant) and node.value == "cuda"
+
+
+class Source(unittest.TestCase):
+    def test_few_modules_ask_for_cuda(self) -> None:
+        """The pretend GPU enters no branch that does."""
+        files = [path for folder in ("distributed", "launcher", "scripts") for path in (PACKAGE / folder).glob("*.py")]
+        asking = {path.stem for path in files if any(map(asks_for_cuda, ast.walk(ast.parse(path.read_bytes()))))}
+        self.assertEqual(asking, {"devices", "process_group"})  # the second chooses a configured run's GPU
