@@ -13,14 +13,14 @@ from torch import Tensor, nn
 
 from rscd_nb.distributed.methods import parallelize
 
-WEIGHTS = 2**21  # of the model whose memory is counted
+WEIGHTS = 2**20  # of the model whose memory is counted
 ROWS = {  # of the table in docs/gpus.md
     "All-Reduce": "all_reduce",
     "hierarchical All-Reduce, `bf16`": "hierarchical_bf16",
     "hierarchical All-Reduce, `int4`": "hierarchical_int4",
     "PowerSGD": "powersgd",
     "gossip": "gossip",
-    "gossip, when it averages gradients": "unknown_optimizer",
+    "gossip's fallback, `int4`": "unknown_optimizer",
     "local SGD": "local_sgd",
     "DiLoCo": "diloco",
     "decent-dp": "decent_dp",
@@ -78,7 +78,7 @@ def added(setting: str, dtype: torch.dtype, shape: tuple[int, int, int], device:
 
 
 def memory_of(setting: str, dtype: torch.dtype = torch.float32) -> Case:
-    return partial(added, setting, dtype, (32, WEIGHTS // 32 // 256, 256))
+    return partial(added, setting, dtype, (16, WEIGHTS // 16 // 256, 256))
 
 
 def largest(ranks: list[dict[str, float]]) -> dict[str, float]:

@@ -1,6 +1,7 @@
 """Training loops that have worked on the CPU and failed on a GPU."""
 
 import unittest
+from functools import partial
 from itertools import combinations
 from typing import Any
 
@@ -22,11 +23,11 @@ def step(optimizer: torch.optim.Optimizer, loss: Tensor) -> None:
     optimizer.step()
 
 
-def penalty_before_forward(device: torch.device) -> dict[str, Tensor]:
-    model = parallelize(network(device))
+def penalty_before_forward(device: torch.device, dtype: torch.dtype = torch.float32) -> dict[str, Tensor]:
+    model = parallelize(network(device, dtype))
     optimizer, start = torch.optim.SGD(model.parameters(), 0.1), flat(model.parameters())
     for k in range(5):
-        penalty, x = sum(p.square().sum() for p in model.parameters()), batch(k, device)
+        penalty, x = sum(p.square().sum() for p in model.parameters()), batch(k, device, dtype)
         step(optimizer, 1e-3 * penalty + (model(x) - x).square().mean())
     return {"start": start, "end": flat(model.parameters())}
 
@@ -105,15 +106,17 @@ class Loops(unittest.TestCase):
             raise unittest.SkipTest(why)
         loops = (penalty_before_forward, fused_adamw_falls_back, pruning_by_data, batchnorm_under_autocast)
         cases = {loop.__name__: loop for loop in (*loops, packed_sequence)}
+        cases["penalty in bf16"] = partial(penalty_before_forward, dtype=torch.bfloat16)
         cls.on_cpu, cls.on_device = Results("cpu", cases), Results(cls.kind, cases)
 
-    def as_on_cpu(self, name: str) -> list[Tensor]:
+    def as_on_cpu(self, name: str, dtype: torch.dtype = torch.float32) -> list[Tensor]:
         for found, expected in zip(self.on_device[name], self.on_cpu[name]):
-            self.assertLess(difference(found, expected), TOLERANCES[torch.float32])
+            self.assertLess(difference(found, expected), TOLERANCES[dtype])
         return [found["end"] for found in self.on_device[name]]
 
     def test_penalty_before_forward(self) -> None:
         self.as_on_cpu("penalty_before_forward")
+        self.as_on_cpu("penalty in bf16", torch.bfloat16)
 
     def test_fused_adamw_falls_back(self) -> None:
         self.assertTrue(torch.equal(*self.as_on_cpu("fused_adamw_falls_back")))
@@ -121,7 +124,7 @@ class Loops(unittest.TestCase):
     def test_pruning_by_data(self) -> None:
         for seen in (*self.on_device["pruning_by_data"], *self.on_cpu["pruning_by_data"]):
             self.assertGreater(seen[0], 0.1)
-            self.assertLess(max(seen[-4:]), 0.01)
+            self.assertEqual(seen[1:], [0] * 11)
 
     def test_batchnorm_under_autocast(self) -> None:
         self.assertTrue(torch.equal(*self.as_on_cpu("batchnorm_under_autocast")))

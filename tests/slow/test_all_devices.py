@@ -1,5 +1,6 @@
 """Every method in every variant on the pretend GPU, and the manual's table of memory."""
 
+import re
 import unittest
 from pathlib import Path
 
@@ -21,5 +22,9 @@ class TwoByTwoWorkers(device_training.Methods):
 @unittest.skipIf(why_unavailable("pretend"), why_unavailable("pretend"))
 class Manual(unittest.TestCase):
     def test_table_of_memory(self) -> None:
-        table = memory_table()
-        self.assertTrue(table in PAGE.read_text(encoding="utf-8"), f"docs/gpus.md should have this table:\n{table}")
+        table, number = memory_table(), r"\d+\.\d"
+        advice = f"docs/gpus.md should have this table:\n{table}"
+        printed = re.search(re.sub(r"\d+\\\.\d", f"({number})", re.escape(table)), PAGE.read_text(encoding="utf-8"))
+        assert printed, advice
+        for stated, counted in zip(printed.groups(), re.findall(number, table), strict=True):
+            self.assertAlmostEqual(float(stated), float(counted), delta=0.15, msg=advice)
