@@ -84,8 +84,8 @@ def asks_for_cuda(node: ast.AST) -> bool:
 
 
 class Source(unittest.TestCase):
-    def test_few_modules_ask_for_cuda(self) -> None:
-        """The pretend GPU enters no branch that does."""
+    def test_few_modules_name_a_kind_of_device(self) -> None:
+        """The pretend GPU enters no branch that asks for CUDA."""
         files = [path for folder in ("distributed", "launcher", "scripts") for path in (PACKAGE / folder).glob("*.py")]
         asking = {path.stem for path in files if any(map(asks_for_cuda, ast.walk(ast.parse(path.read_bytes()))))}
         self.assertEqual(asking, {"devices", "process_group"})  # the second chooses a configured run's GPU

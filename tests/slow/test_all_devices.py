@@ -24,7 +24,8 @@ class Manual(unittest.TestCase):
     def test_table_of_memory(self) -> None:
         table, number = memory_table(), r"\d+\.\d"
         advice = f"docs/gpus.md should have this table:\n{table}"
-        printed = re.search(re.sub(r"\d+\\\.\d", f"({number})", re.escape(table)), PAGE.read_text(encoding="utf-8"))
+        pattern = f"({number})".join(map(re.escape, re.split(number, table)))
+        printed = re.search(pattern, PAGE.read_text(encoding="utf-8"))
         assert printed, advice
         for stated, counted in zip(printed.groups(), re.findall(number, table), strict=True):
             self.assertAlmostEqual(float(stated), float(counted), delta=0.15, msg=advice)
