@@ -177,25 +177,24 @@ class RoundedAverage:
         workers: list[list[Tensor]],  # of each worker the same tensors; overwritten
     ) -> None:
         "Replace every tensor by the mean of its messages."
-        for rank, tensors in enumerate(workers):
-            self._round(rank, tensors)
+        for k, same in enumerate(zip(*workers)):
+            sent = [self._round(rank, k, t, in_memory_order(t)) for rank, t in enumerate(same)]
+            if self.rounds_sum:  # with the padding, for which int2 has no code 0
+                sent = [self._round(len(same), k, same[0], reduce(torch.add, sent)) * (1 / len(same))] * len(same)
+            for t, values in zip(same, sent):
+                in_memory_order(t).copy_(values[: t.numel()])
         if not self.rounds_sum:
-            return average(workers)
-        sums = [reduce(torch.add, same) for same in zip(*workers)]  # in the order of the ranks
-        self._round(len(workers), sums)
-        for tensors in workers:
-            for t, total in zip(tensors, sums):
-                t.copy_(total * (1 / len(workers)))
+            average(workers)
 
-    def _round(self, rank: int, tensors: list[Tensor]) -> None:
-        for k, t in enumerate(tensors):
-            pieces, size = lay_out([t])
-            wire = find_wire(self.cfg.wire)(pieces, self.cfg)
-            error = wire.error_feedback * self.errors.get((rank, k), torch.zeros(size, device=t.device))
-            error[: t.numel()] += in_memory_order(t)
-            wire.add(sent := torch.zeros_like(error), wire.encode(error, [torch.zeros_like(error)], 0), 1.0)
-            self.errors[rank, k] = error - sent
-            in_memory_order(t).copy_(sent[: t.numel()])
+    def _round(self, sender: int, k: int, like: Tensor, values: Tensor) -> Tensor:
+        "What the message of a tensor's values carries, in whole blocks."
+        pieces, size = lay_out([like])
+        wire = find_wire(self.cfg.wire)(pieces, self.cfg)
+        error = wire.error_feedback * self.errors.get((sender, k), torch.zeros(size, device=like.device))
+        error[: len(values)] += values
+        wire.add(sent := torch.zeros_like(error), wire.encode(error, [torch.zeros_like(error)], 0), 1.0)
+        self.errors[sender, k] = error - sent
+        return sent
 
 # %% ../../nbs/algorithms/reference.ipynb #3a257ecc
 def allreduce(
