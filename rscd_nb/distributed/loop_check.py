@@ -18,7 +18,6 @@ from typing import Any
 from weakref import WeakSet
 
 import torch
-import torch.distributed as dist
 from loguru import logger
 from torch import Tensor, optim
 from torch.optim import Optimizer
