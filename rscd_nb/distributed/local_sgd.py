@@ -105,11 +105,11 @@ class DiLoCoEngine(GossipEngine):
         self.bytes_sent += bucket.pending.bytes
 
 # %% ../../nbs/distributed/local_sgd.ipynb #b74a68b0
-_ONLY_GOSSIP = {"topology", "order", "rounds_per_step", "correct_noise", "bucket_cap_mb", "bucket_mb"}
-_ONLY_GOSSIP |= {"compression_rank", "wire_rank"}
+ONLY_GOSSIP = {"topology", "order", "rounds_per_step", "correct_noise", "bucket_cap_mb", "bucket_mb"}
+ONLY_GOSSIP |= {"compression_rank", "wire_rank"}
 
 
-def _refuse(method: str, options: set[str]) -> None:  # raises UserError
+def refuse_options(method: str, options: set[str]) -> None:  # raises UserError
     "Refuse options that would have no effect."
     if options:
         raise UserError(f"{min(options)} is not an option of {method}; omit it, or choose another method.")
@@ -132,7 +132,7 @@ class DiLoCoDataParallel(GossipDataParallel):
         compression: str = "fp32",  # fp32, bf16, int8, int4, int2 or topk
         **options: Any,  # others of GossipDataParallel
     ) -> None:  # raises UserError on all workers
-        _refuse("local SGD and DiLoCo", options.keys() & _ONLY_GOSSIP)
+        refuse_options("local SGD and DiLoCo", options.keys() & ONLY_GOSSIP)
         self.outer_options = {"outer_lr": outer_lr, "outer_momentum": outer_momentum}
         self.outer_options |= {"fragments": fragments, "overlap": overlap}
         exchange: dict[str, Any] = {"sync_every": sync_every, "compression": compression, "topology": "complete"}

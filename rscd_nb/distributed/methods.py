@@ -23,7 +23,7 @@ from .data_parallel import GossipDataParallel
 from .ddp_interface import TorchDDP
 from .devices import fork_rng, on_device
 from .hierarchical import register_hierarchical
-from .local_sgd import _ONLY_GOSSIP, DiLoCoDataParallel, _refuse
+from .local_sgd import ONLY_GOSSIP, DiLoCoDataParallel, refuse_options
 from .local_sgd import DiLoCoEngine as DiLoCoEngine
 from .options import check_count, check_takes_rank
 from .process_group import gather, keep_group
@@ -200,7 +200,7 @@ def _options_of(method: str) -> set[str]:
     "What `parallelize` takes for a method: its own options, and DDP's arguments."
     found = METHODS[method]
     if found.wrapper is DiLoCoDataParallel:
-        return (_OF_DDP | _OF_DILOCO) - _ONLY_GOSSIP
+        return (_OF_DDP | _OF_DILOCO) - ONLY_GOSSIP
     if found.wrapper:
         return _OF_DDP | _OF_WRAPPERS
     one_bucket = {"bucket_cap_mb", "bucket_cap_mb_list"} if method == "powersgd" else set()
@@ -215,7 +215,7 @@ def parallelize(
     "Wrap a model for training by several workers, by the name of a method."
     found = find_method(method)
     options = {_NAMES.get(name, name): value for name, value in options.items()}
-    _refuse(method, options.keys() - _options_of(method))
+    refuse_options(method, options.keys() - _options_of(method))
     if found.wrapper:
         options = found.defaults | options
         if "compression_rank" in options:
