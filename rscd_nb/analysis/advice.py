@@ -63,10 +63,6 @@ _PASTED = (
 )
 
 
-_BY_MACHINES = (
-    "Hierarchical All-Reduce is for scripts (`rscd run --method ddp-machines train.py`). "
-    "The closest configuration is All-Reduce in bfloat16."
-)
 _HEADS = {  # of the printed table, where they are not the columns of `Answer.table`
     "arm": "method",
     "one model": "identical replicas",
@@ -78,7 +74,7 @@ _HEADS = {  # of the printed table, where they are not the columns of `Answer.ta
 
 def _configured(arm: Arm) -> dict:
     "Settings in which a training differs from the arm's runs."
-    return {"wire": "bf16"} if arm.rule["strategy"] == "ddp-machines" else {}
+    return {"wire": "bf16", "between": "machines"} if arm.rule["strategy"] == "ddp-machines" else {}
 
 
 def _settings_of(arm: Arm) -> list[str]:  # such as 'strategy = "gossip"'
@@ -104,7 +100,6 @@ def answer_text(
         f"gradient transfer time / compute time (rho) = {answer.rho:.2g}.",
         f"Target: {answer.target:.1f} % top-1 accuracy.",
         table.to_markdown(index=False, disable_numparse=True),
-        *[_BY_MACHINES] * bool(_configured(answer.arm)),
         "Settings for the training configuration:",
         "\n".join(["```toml", *_settings_of(answer.arm), "```"]),
         *answer.sentences[1:],
@@ -120,7 +115,7 @@ def _training_half(arm: Arm) -> str:  # TOML
     always = {key: used[key] for key in ("name", "model", "strategy", "optimizer", "lr")}  # even the defaults
     differ = TrainConfig.model_validate(used).model_dump(mode="json", exclude_none=True, exclude_defaults=True)
     head = f"# {arm.label}, as rscd advise recommends it, with the settings of its runs\n"
-    return head + f"# {_BY_MACHINES}\n" * bool(_configured(arm)) + tomli_w.dumps(always | differ)
+    return head + tomli_w.dumps(always | differ)
 
 
 def save_answer(
