@@ -82,17 +82,22 @@ website:
           - distributed/transport.ipynb
           - distributed/topology.ipynb
           - distributed/noise.ipynb
+          - distributed/sampling.ipynb
           - distributed/options.ipynb
           - distributed/workers.ipynb
           - distributed/replicas.ipynb
           - distributed/collectives.ipynb
+          - distributed/hierarchical.ipynb
           - distributed/process_group.ipynb
+          - distributed/devices.ipynb
           - distributed/loop_monitor.ipynb
           - distributed/loop_check.ipynb
           - distributed/buffers.ipynb
+          - distributed/input_history.ipynb
           - distributed/ddp_interface.ipynb
           - 07_torch_patches.ipynb
           - distributed/methods.ipynb
+          - distributed/local_sgd.ipynb
           - distributed/several_machines.ipynb
           - distributed/other_loops.ipynb
           - distributed/ddp_parity.ipynb
@@ -105,6 +110,7 @@ website:
           - launcher/connection.ipynb
           - launcher/clock.ipynb
           - launcher/network_check.ipynb
+          - launcher/wsl.ipynb
           - launcher/attempt.ipynb
           - launcher/outcome.ipynb
           - launcher/agent.ipynb
@@ -116,6 +122,7 @@ website:
           - scripts/run.ipynb
           - scripts/worker.ipynb
           - scripts/patch_ddp.ipynb
+          - scripts/group_check.ipynb
           - scripts/traffic.ipynb
           - scripts/final_model.ipynb
           - scripts/compare.ipynb
