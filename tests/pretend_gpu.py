@@ -21,7 +21,7 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.utils import backend_registration
+from torch.utils import _device, backend_registration
 from torch.utils._python_dispatch import TorchDispatchMode
 
 NAME = "pretend"
@@ -98,7 +98,7 @@ def on_host(x: Any) -> Any:
     if not is_pretend(x):
         return torch.device("cpu") if isinstance(x, torch.device) else x
     storage = _storage_on_host(x.untyped_storage())
-    return _empty(0, dtype=x.dtype).set_(storage, x.storage_offset(), x.shape, x.stride())
+    return _empty(0, dtype=x.dtype, device="cpu").set_(storage, x.storage_offset(), x.shape, x.stride())
 
 
 def tensors_in(arguments: Iterable[Any]) -> list[Tensor]:
@@ -172,11 +172,13 @@ def _run(op: Any, *args: Any, **kwargs: Any) -> Any:
     name, tensors = op.overloadpacket.__name__, tensors_in([*args, *kwargs.values()])
     host_args, host_kwargs = on_host(args), {key: on_host(value) for key, value in kwargs.items()}
     _count(name, args, tensors)
+    if kwargs.get("generator") is not None:
+        raise RuntimeError(f"Expected a '{NAME}' device type for generator but found 'cpu': {name} at {where()}")
     twins = list(zip(tensors, tensors_in([*host_args, *host_kwargs.values()])))
     if not C._should_allow_numbers_as_tensors(name):  # torch hands a scalar operand to Python as a number
         for k, (x, declared) in enumerate(zip(args, op._schema.arguments)):
             if isinstance(x, (int, float)) and isinstance(declared.type, C.TensorType):
-                host_args[k] = torch.tensor(x, dtype=torch.result_type(on_host(tensors[0]), x))
+                host_args[k] = torch.tensor(x, dtype=torch.result_type(on_host(tensors[0]), x), device="cpu")
     result = op(*host_args, **host_kwargs)
     given = {id(host): tensor for tensor, host in twins}
     if op._schema.is_mutable and not name.startswith(("_foreach_", "_fused_")):
@@ -205,6 +207,8 @@ def _to_copy(source: Tensor, non_blocking: bool = False, **options: Any) -> Tens
 
 def _foreach_copy(targets: list[Tensor], sources: list[Tensor], non_blocking: bool = False) -> None:
     if all(map(is_pretend, [*targets, *sources])):
+        if len({target.dtype for target in targets}) > 1:
+            raise RuntimeError(f"CUDA corrupts targets of several dtypes (pytorch#173531): _foreach_copy_ at {where()}")
         return _run(aten._foreach_copy_.default, targets, sources)
     for target, source in zip(targets, sources, strict=True):
         target.copy_(source, non_blocking)
@@ -306,6 +310,7 @@ def _patch_torch() -> None:
     _replace(Tensor, "record_stream", lambda tensor, stream: None)
     _replace(torch, "from_dlpack", _from_dlpack)
     _replace(torch.UntypedStorage, "clone", _copy_storage)
+    _device._device_constructors()  # caches torch's own factories, to which the default device applies
     for name in ("empty", "empty_like", "zeros", "zeros_like", "tensor"):
         setattr(torch, name, _may_pin(getattr(torch, name)))
     for name, method in {"pin_memory": lambda tensor: _pin(tensor.clone()), "is_pinned": _is_pinned}.items():

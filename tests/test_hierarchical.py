@@ -3,6 +3,7 @@
 import math
 import unittest
 from collections.abc import Callable
+from contextlib import nullcontext
 from functools import cache, partial
 from typing import Any
 
@@ -15,8 +16,10 @@ from torch import Tensor, nn
 
 from rscd_nb import parallelize
 from rscd_nb.distributed.collectives import GradientMean, average_
+from rscd_nb.distributed.devices import on_device
 from rscd_nb.distributed.hierarchical import HierarchicalAllReduce
-from rscd_nb.distributed.transport import Machine
+from rscd_nb.distributed.topology import make_topology
+from rscd_nb.distributed.transport import Machine, MachineExchange
 
 WEIGHTS = 2**14
 
@@ -80,18 +83,65 @@ def temporaries(device: torch.device) -> dict[str, float]:
     return {"segments": in_segments["peak"] / 2**18, "average": costs(lambda: average_(weights))["peak"] / 2**22}
 
 
+def mixed_dtypes(how: str, device: torch.device) -> list[list[float]]:
+    """The values in each gradient after three passes with a mean of 1.5. DDP has a bucket for each dtype."""
+    model = module = Linear(4, torch.float32).to(device)
+    for k, dtype in ((1, torch.bfloat16), (3, torch.float64)):
+        module.weights[k] = nn.Parameter(module.weights[k].detach().to(dtype))
+    if how == "static_graph":
+        model = parallelize(module, "ddp-machines", compression="fp32", static_graph=True)
+    elif how != "average_":
+        mean = GradientMean(module.parameters(), dist.group.WORLD, how)
+    with pretend_gpu.PinnedInCpp() if (how, device.type) == ("static_graph", pretend_gpu.NAME) else nullcontext():
+        for _ in range(3):
+            model(torch.full((WEIGHTS,), float(dist.get_rank()), device=device)).backward()
+    gradients = [p.grad for p in module.parameters() if p.grad is not None]
+    if how == "average_":
+        average_(gradients)
+    elif how != "static_graph":
+        mean.close()
+    return [gradient.cpu().unique().tolist() for gradient in gradients]
+
+
+def first_launch(device: torch.device) -> str:
+    """The first operation on a group that only hierarchical All-Reduce uses."""
+    group: Any = dist.new_group()
+    model = parallelize(Linear(1, torch.float32).to(device), "ddp-machines", process_group=group, init_sync=False)
+    model(torch.ones(WEIGHTS, device=device)).backward()
+    return next(operation for _, name, operation in pretend_nccl.launches if name.split()[0] == group.group_name)
+
+
+def gossip_between_machines(device: torch.device) -> dict[str, Any]:
+    """The messages of an exchange, and the operations on each group except the machine's."""
+    machine, world = Machine((2, 2), dist.get_rank(), device, 60), dist.group.WORLD
+    assert machine.group and world
+    with on_device(device):
+        pretend_nccl.launches.clear()
+        exchange, set_up = MachineExchange(make_topology("ring", 2), machine), len(pretend_nccl.launches)
+    pending = exchange.start(torch.full((1,), float(machine.model_rank), device=device), (0, 1))
+    pending.wait()
+    launches = [(name.split()[0], operation) for _, name, operation in pretend_nccl.launches]
+    on_world = [operation for name, operation in launches[set_up:] if name == world.group_name]
+    own = [operation for name, operation in launches if name not in (world.group_name, machine.group.group_name)]
+    with on_device(device):
+        exchange.close()
+    return {"messages": [message.item() for message in pending.messages], "on_world": on_world, "own": own}
+
+
 HOWS = ("hook", "machines", "workers", "exact")  # DDP's hook; GradientMean on 2 x 2, on four machines, and in fp32
 KINDS = {"fp32": (4, torch.float32, False), "bf16": (4, torch.bfloat16, False), "scaled": (4, torch.float32, True)}
 CASES = {f"{how} {kind}": partial(train, how, *setting) for how in HOWS for kind, setting in KINDS.items()}
 del CASES["machines scaled"], CASES["workers bf16"], CASES["exact scaled"]  # their code is covered by the others
 COUNTED = {f"{how} many": partial(train, how, 16, torch.float32, False) for how in HOWS} | {"memory": temporaries}
+COUNTED |= {"first launch": first_launch, "gossip": gossip_between_machines}
+MIXED = {f"mixed {how}": partial(mixed_dtypes, how) for how in ("static_graph", "fp32", "bf16", "average_")}
 
 
 @cache
 def results(kind: str) -> Results:
     if why := why_unavailable(kind, workers=4):
         raise unittest.SkipTest(why)
-    return Results(kind, CASES | (COUNTED if kind == "pretend" else {}), workers=4, each=2)
+    return Results(kind, CASES | MIXED | (COUNTED if kind == "pretend" else {}), workers=4, each=2)
 
 
 class SameAsOnTheCPU(unittest.TestCase):
@@ -105,6 +155,9 @@ class SameAsOnTheCPU(unittest.TestCase):
                 for worker in found[name]:
                     self.assertTrue(torch.equal(worker["gradients"][steps], first))
                     self.assertEqual(worker["scale"], 2**15 if "scaled" in name else 1)
+        for name in MIXED:
+            with self.subTest(name):
+                self.assertEqual(found[name] + expected[name], [[[4.5]] * 4] * 8)
 
     def test_pretend(self) -> None:
         self.check("pretend", 0)
@@ -127,6 +180,15 @@ class Costs(unittest.TestCase):
         first, second = (worker["launches"] for worker in results("pretend")["hook fp32"][:2])
         self.assertEqual({thread for thread, *_ in first + second}, {"MainThread"})
         self.assertEqual([launch for launch in first if launch[2] not in ("send", "recv")], second)
+
+    def test_all_workers_take_part_in_the_first_operation(self) -> None:
+        self.assertEqual(results("pretend")["first launch"], ["allreduce"] * 4)
+
+    def test_machines_gossip_in_a_group_of_their_own(self) -> None:
+        for rank, worker in enumerate(results("pretend")["gossip"]):
+            self.assertEqual((worker["messages"], worker["on_world"]), ([0, 1], []))
+            self.assertEqual(worker["own"][:1], [] if rank % 2 else ["allreduce"])
+            self.assertEqual(sorted(worker["own"][1:]), [] if rank % 2 else ["recv", "send"])
 
     def test_temporaries_are_bounded(self) -> None:
         for worker in results("pretend")["memory"]:

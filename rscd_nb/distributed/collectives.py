@@ -20,6 +20,7 @@ from torch.profiler import record_function
 from ..core import UserError
 from .bucket import FlatBucket, split_by_size
 from .compression import in_memory_order
+from .devices import copy_each
 from .hierarchical import HierarchicalAllReduce
 from .process_group import note_progress
 from .replicas import trained_parameters
@@ -57,16 +58,16 @@ def average_(
             sizes = [t.numel() for t in run]
             flat = buffer[: sum(sizes)]
             pieces = [piece.view(t.shape) for t, piece in zip(run, flat.split(sizes))]
-            torch._foreach_copy_(pieces, run)
+            copy_each(pieces, run)
             with record_function("step/waiting"):
                 dist.all_reduce(flat, group=group)
             flat /= dist.get_world_size(group)
-            torch._foreach_copy_(run, pieces)
+            copy_each(run, pieces)
 
 # %% ../../nbs/distributed/collectives.ipynb #8e7c290f
 def local_mean(tensors: Iterable[Tensor]) -> Tensor:
     "The mean of tensors in this process, made one by one: together they may not fit into memory."
-    total, count = torch.zeros(()), 0
+    total, count = torch.zeros((), device="cpu"), 0
     for t in tensors:
         total, count = t.clone() if not count else total.add_(t), count + 1
     return total.div_(count) if count > 1 else total
@@ -101,7 +102,8 @@ class ConsensusSample:
         counts = [max(1, round(share * p.numel())) for p in params]
         self._workers = workers
         self._pending: tuple[Any, Tensor] | None = None
-        self._at = [torch.randint(p.numel(), (n,), generator=draw).to(p.device) for p, n in zip(params, counts)]
+        drawn = [torch.randint(p.numel(), (n,), generator=draw, device="cpu") for p, n in zip(params, counts)]
+        self._at = [at.to(p.device) for p, at in zip(params, drawn)]
 
     def _draw(self, params: Sequence[Tensor]) -> Tensor:
         "The sample of a worker, and its squared length."
@@ -130,7 +132,7 @@ _COMPRESSED_MB = 1  # at most: a slow link is to be busy early
 
 def _is_free(memory: Tensor) -> bool:
     "Tell whether no other tensor lies in the same memory."
-    return storage_uses(memory) == storage_uses(torch.empty(1))
+    return storage_uses(memory) == storage_uses(torch.empty(1, device="cpu"))
 
 
 def _set_flags(flags: Tensor, params: Sequence[Tensor]) -> None:
@@ -179,10 +181,8 @@ class _Gradients(FlatBucket):
         means, there = self._split(flat)
         if absent := [mean for p, mean in zip(self.params, means) if p.grad is None]:
             torch._foreach_zero_(absent)
-        if present := [(mean, p.grad) for p, mean in zip(self.params, means) if p.grad is not None]:
-            torch._foreach_copy_(
-                [mean for mean, _ in present], [g.to_dense() if g.is_sparse else g for _, g in present]
-            )
+        present = [(mean, p.grad) for p, mean in zip(self.params, means) if p.grad is not None]
+        copy_each([mean for mean, _ in present], [g.to_dense() if g.is_sparse else g for _, g in present])
         flat[: self._end].div_(workers)
         _set_flags(there, self.params)
         self.work = dist.all_reduce(flat, group=group, async_op=True)
@@ -204,8 +204,7 @@ class _Gradients(FlatBucket):
                     sources.append(mean)
             elif share:
                 p.grad = mean  # without a copy
-        if targets:
-            torch._foreach_copy_(targets, sources)
+        copy_each(targets, sources)
 
 # %% ../../nbs/distributed/collectives.ipynb #b37ba1be
 class _Compressed:

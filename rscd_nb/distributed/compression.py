@@ -230,7 +230,7 @@ def _blocks(at: slice) -> slice:
 @cache
 def _shifts(bits: int, device: torch.device) -> Tensor:  # (8 / bits, 1) uint8
     "Positions of the codes in a byte."
-    return torch.arange(0, 8, bits, dtype=torch.uint8)[:, None].to(device)
+    return torch.arange(0, 8, bits, dtype=torch.uint8, device=device)[:, None]
 
 
 def _rows(flat: Tensor) -> np.ndarray:  # (blocks, BLOCK), the same memory
@@ -473,8 +473,9 @@ class LowRank(Wire):
     def initial_state(self, x: Tensor, members: int, seed: int) -> list[Tensor]:
         # A generator for each: a matrix's basis must not depend on what else is in the bucket.
         draw = [torch.Generator().manual_seed(seed) for _ in self.matrices]
-        drawn = [torch.randn(p.columns, self.cfg.wire_rank, generator=g) for p, g in zip(self.matrices, draw)]
-        return [torch.zeros((), dtype=torch.int64)] + [torch.linalg.qr(matrix)[0].to(x.device) for matrix in drawn]
+        rank, phase = self.cfg.wire_rank, torch.zeros((), dtype=torch.int64, device="cpu")
+        drawn = [torch.randn(p.columns, rank, generator=g, device="cpu") for p, g in zip(self.matrices, draw)]
+        return [phase] + [torch.linalg.qr(matrix)[0].to(x.device) for matrix in drawn]
 
     def _shapes(self, phase: int) -> list[tuple[int, int]]:
         thin = [(p.columns if phase else p.rows, self.cfg.wire_rank) for p in self.matrices]
@@ -537,8 +538,9 @@ class TopK(Wire):
         super().__init__(pieces, cfg)
         spans = [(p.start, math.ceil((p.start + p.numel) / BLOCK) * BLOCK) for p in pieces]
         self.sizes = [min(self.chunk, end - at) for start, end in spans for at in range(start, end, self.chunk)]
-        self.kept = torch.tensor(self.sizes) // BLOCK * self.share  # of each chunk
-        starts = torch.tensor(self.sizes).cumsum(0) - torch.tensor(self.sizes)
+        sizes = torch.tensor(self.sizes, device="cpu")
+        self.kept = sizes // BLOCK * self.share  # of each chunk
+        starts = sizes.cumsum(0) - sizes
         self.starts = starts.repeat_interleave(self.kept)  # of the chunk of each weight that is sent
 
     @torch.no_grad()

@@ -9,12 +9,13 @@ __all__ = []
 import gc
 import time
 from array import array
-from collections import deque
-from collections.abc import Generator
+from collections import defaultdict, deque
+from collections.abc import Generator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
 import torch
+import torch.cuda.nccl
 from torch import Tensor
 from torch.futures import Future
 
@@ -55,8 +56,8 @@ def nccl_version() -> str | None:
     "Version of the NCCL library that torch has loaded, such as 2.30.7; None if it has none."
     if not torch.distributed.is_nccl_available():
         return None
-    nccl: Any = torch.distributed.ProcessGroupNCCL  # its stub takes a static method for an instance's
-    return ".".join(map(str, nccl.get_runtime_nccl_version()))
+    loaded = getattr(vars(torch.distributed).get("ProcessGroupNCCL"), "get_runtime_nccl_version", None)
+    return ".".join(map(str, (loaded or torch.cuda.nccl.version)()))  # older torch: the version it was built with
 
 # %% ../../nbs/distributed/devices.ipynb #1fdf95cc
 def has_graphs(device: torch.device) -> bool:
@@ -148,6 +149,15 @@ class HostCopy:
         if not self.is_ready():
             self._arrival.synchronize()
         return self._copy
+
+# %% ../../nbs/distributed/devices.ipynb #34f9aafd
+def copy_each(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:
+    "Copy each source into its target. Both lists may mix dtypes, or be empty."
+    alike: defaultdict[tuple, list[int]] = defaultdict(list)
+    for k, (target, source) in enumerate(zip(targets, sources, strict=True)):
+        alike[target.dtype, source.dtype].append(k)
+    for numbers in alike.values():
+        torch._foreach_copy_([targets[k] for k in numbers], [sources[k] for k in numbers])
 
 # %% ../../nbs/distributed/devices.ipynb #955347fd
 class StepTimer:

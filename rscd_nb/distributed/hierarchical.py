@@ -20,7 +20,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.profiler import record_function
 
 from .compression import BLOCK, WIRES, Quantized, Wire, WireSettings, in_memory_order, lay_out
-from .devices import SideStream, is_gpu, new_future, pinned_like, record_event
+from .devices import SideStream, copy_each, is_gpu, new_future, pinned_like, record_event
 from .process_group import note_progress
 from .transport import Machine, backend_for
 from ..torch_patches import loss_scale, watch_scalers
@@ -97,16 +97,13 @@ class _Segment(NamedTuple):
     def pack(self, gradients: Mapping[int, Tensor], device: torch.device) -> Tensor:
         "Copy flat gradients, given by their parameter's index, into a new float32 tensor; missing ones are zero."
         flat = torch.zeros(self.size, dtype=torch.float32, device=device)
-        places, own = self._views(flat, gradients)
-        if own:
-            torch._foreach_copy_(places, own)
+        copy_each(*self._views(flat, gradients))
         return flat
 
     def unpack(self, flat: Tensor, gradients: Mapping[int, Tensor]) -> None:
         "The inverse of `pack`."
         places, own = self._views(flat, gradients)
-        if own:
-            torch._foreach_copy_(own, places)
+        copy_each(own, places)
 
 # %% ../../nbs/distributed/hierarchical.ipynb #9386124a
 def _spans(params: Sequence[Tensor]) -> list[slice]:
@@ -364,6 +361,7 @@ class HierarchicalAllReduce:
         self._kept: Tensor | None = None  # the shards' errors before this pass, if there is a loss scale
         self._to_first: _Transfer | None = None  # the latest segment, from a worker that is not the first
         self._tag = 0
+        self._is_connected = not (is_nccl and self._segments)
         if self.form.has_feedback:
             watch_scalers()
 
@@ -389,6 +387,9 @@ class HierarchicalAllReduce:
     @torch.no_grad()
     def begin(self) -> None:
         "Begin a backward pass."
+        if not self._is_connected:  # NCCL needs all workers in a group's first operation, and transfers have only some
+            dist.all_reduce(torch.zeros(1, device=self.device), group=self.group)
+            self._is_connected = True
         if self._missing or self._started:  # an error has ended the previous one: complete its transfers
             self._gradients = {}
             self.finish()
@@ -515,22 +516,26 @@ class HierarchicalAllReduce:
 class _HookState:
     "The buckets of a backward pass whose mean is still to come."
 
-    def __init__(self, reducer: HierarchicalAllReduce) -> None:
+    def __init__(self, reducer: HierarchicalAllReduce, model: DistributedDataParallel) -> None:
         self.reducer = reducer
+        named = model.module.named_parameters()
+        self.expected = {id(p) for name, p in named if p.requires_grad and name not in model.parameters_to_ignore}
+        self.seen: set[int] = set()  # ids of the parameters in the pending buckets
         self.pending: list[tuple[Future, Tensor, Any]] = []  # future, buffer, and the work of an exact All-Reduce
 
 
 def _hierarchical_hook(state: _HookState, bucket: dist.GradBucket) -> Future[Tensor]:
     reducer, params, buffer, work = state.reducer, bucket.parameters(), bucket.buffer(), None
-    if bucket.index() == 0:
-        state.pending = []
+    if not state.pending or id(params[0]) in state.seen:  # seen: an error has ended the previous pass
+        state.pending, state.seen = [], set()
         reducer.begin()
+    state.seen.update(map(id, params))
     if not buffer.is_sparse and all(map(reducer.takes, params)):
         reducer.add(params, buffer.split([p.numel() for p in params]))
     else:
         work = dist.all_reduce(buffer.div_(dist.get_world_size(reducer.group)), group=reducer.group, async_op=True)
     state.pending.append((future := new_future(buffer.device), buffer, work))
-    if bucket.is_last():
+    if bucket.is_last() or state.seen >= state.expected:
         reducer.finish()
         pending, state.pending = state.pending, []
         for done, mean, exact in pending:
@@ -553,7 +558,7 @@ def register_hierarchical(
     dense = [p for p in params if id(p) not in sparse]
     group = cast(dist.ProcessGroup, model.process_group)
     reducer = HierarchicalAllReduce(dense, group, compression, machine, **options)
-    model.register_comm_hook(_HookState(reducer), _hierarchical_hook)
+    model.register_comm_hook(_HookState(reducer, model), _hierarchical_hook)
     return reducer
 
 # %% ../../nbs/distributed/hierarchical.ipynb #0a0d5903

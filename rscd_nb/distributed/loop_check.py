@@ -76,7 +76,7 @@ _PLACES = 64  # of a weight
 @cache
 def _places(size: int, device: torch.device) -> Tensor:  # (_PLACES,)
     "Places in a tensor, the same on all workers."
-    return torch.randint(size, (_PLACES,), generator=torch.Generator().manual_seed(size)).to(device)
+    return torch.randint(size, (_PLACES,), generator=torch.Generator().manual_seed(size), device="cpu").to(device)
 
 
 def _rows(tensors: Sequence[Tensor | None], device: torch.device) -> Tensor:  # (len(tensors), _PLACES) float32

@@ -26,7 +26,7 @@ _MEAN, _RATIO = 0.9, 0.95  # how long the mean gradient, and the products with i
 @cache
 def _places(size: int) -> Tensor:  # (_SAMPLE,)
     "Places in a tensor, the same on all workers and in every run."
-    return torch.randint(size, (_SAMPLE,), generator=torch.Generator().manual_seed(size))
+    return torch.randint(size, (_SAMPLE,), generator=torch.Generator().manual_seed(size), device="cpu")
 
 
 class _GradientSampler:
@@ -34,7 +34,7 @@ class _GradientSampler:
 
     def __init__(self, sizes: list[int], device: torch.device) -> None:
         self.sizes, self._sampler = sizes, Sampler([_places(size) for size in sizes], device)
-        self._scales = torch.tensor([[(size / _SAMPLE) ** 0.5] for size in sizes], dtype=torch.float32).to(device)
+        self._scales = torch.tensor([[(size / _SAMPLE) ** 0.5] for size in sizes], dtype=torch.float32, device=device)
 
     def __call__(self, weights: Sequence[Tensor]) -> Tensor:  # (weights, _SAMPLE); zeros without a dense gradient
         gradients = [None if p.grad is None or p.grad.is_sparse else p.grad for p in weights]
@@ -84,7 +84,7 @@ class GradientNoise:
     def kept(self) -> Tensor:  # a number between 1 / workers and 1
         "The share of the squared length that the mean keeps; 1 while too little was seen."
         if self.products is None:
-            return torch.ones(())
+            return torch.ones((), device="cpu")
         if self._kept is None:
             signal, both = self.products
             self._kept = 1 / self.workers + (1 - 1 / self.workers) * (signal / both).nan_to_num(1.0).clamp(0, 1)

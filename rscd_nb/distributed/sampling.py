@@ -108,7 +108,7 @@ class Sampler:
             offsets = [start + _offsets(self.indices[k], present[k]) for k, start in zip(run, starts)]
             planned.append((run, torch.cat(offsets).to(self.device, non_blocking=True)))
             for k in run:
-                positions[k] = torch.arange(size, size := size + len(self.indices[k]))
+                positions[k] = torch.arange(size, size := size + len(self.indices[k]), device="cpu")
         order = None
         if list(positions) != list(range(len(self.indices))):
             order = torch.cat([positions.get(k, torch.full_like(at, size)) for k, at in enumerate(self.indices)])
@@ -138,7 +138,10 @@ class ChangeDetector:
         draw, indices = torch.Generator().manual_seed(0), []
         for size in (p.numel() for p in params):
             count = max(_OF_EACH, math.ceil(_WATCHED * size / len(flat)))
-            indices.append(torch.randint(size, (count,), generator=draw) if size > count else torch.arange(size))
+            if size > count:
+                indices.append(torch.randint(size, (count,), generator=draw, device="cpu"))
+            else:
+                indices.append(torch.arange(size, device="cpu"))
         self._sampler = Sampler(indices, flat.device)
         offsets = [start + _offsets(at, p) for p, start, at in zip(params, starts, indices)]
         self._in_flat = torch.cat(offsets).to(flat.device)

@@ -145,10 +145,10 @@ class Exchange:
         self._channels = [process_group] * channels
         if backend == "gloo" and world.size > 1:
             self._channels = [new_group(everyone) for _ in range(channels)]
-        elif process_group is not None and world.size > 1:  # a script's own, with a timeout of its own
+        elif not all_talk and world.size > 1:  # apart from a script's collectives, and with a timeout of its own
             self._channels = [new_group(everyone)] * channels
-            # Connects all: a pair alone must not be the first to use it.
-            dist.all_reduce(torch.zeros(1, device=world.device), group=self._channels[0])
+            if dist.get_rank() in self._ranks:  # connects all members: a pair alone must not be the first to use it
+                dist.all_reduce(torch.zeros(1, device=world.device), group=self._channels[0])
         self._received: dict[int, list[Tensor]] = {}  # by channel: new memory costs more time than old
 
     def start(
