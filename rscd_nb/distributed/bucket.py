@@ -202,6 +202,7 @@ class GossipBucket(FlatParameters, Renamed):
         self.rounds = 0  # of the topology, taken so far: the next one's number
         self.steps = 0  # of the optimizer
         self.sent_in = 0  # the step of the latest exchange
+        self.rounds_left = 0  # of that step, not started yet
         self.memory: dict[str, Tensor] = {}  # of an algorithm
         self.moment: SharedMoment | None = None  # of an optimizer that shares its second moment
         self.mixing_weight: Callable[[tuple[int, ...], int], float] = lambda group, rank: 1.0  # see `mix`
@@ -298,6 +299,7 @@ class GossipBucket(FlatParameters, Renamed):
             "names": self.names,
             "rounds": self.rounds,
             "steps": self.steps,
+            "rounds_left": self.rounds_left,
             "padding": self.flat[self.padding],
             "flat": self.flat if self._copied else None,
             "wire": [[list(group), state] for group, state in self.wire_state.items()],
@@ -313,6 +315,8 @@ class GossipBucket(FlatParameters, Renamed):
     ) -> None:
         "Go on from a saved state."
         self.rounds, self.steps = state["rounds"], state.get("steps", 0)
+        self.rounds_left = state.get("rounds_left", 0)
+        self.sent_in = self.steps if self.rounds_left else 0
         self.flat[self.padding] = state["padding"].to(self.flat.device)
         if state.get("flat") is not None:
             self.flat.copy_(state["flat"])

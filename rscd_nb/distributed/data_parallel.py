@@ -203,7 +203,7 @@ class GossipDataParallel(DDPInterface):
         return may_mix and self.engine.before_forward(is_compiled)
 
     def finish_pending(self) -> None:
-        "Take in the messages that the next forward pass would."
+        "Take in the messages that an evaluation would. One worker may call it alone."
         if self.monitor.allows_mixing():
             self.engine.mix_all(self.engine.arriving())
 

@@ -62,6 +62,7 @@ class GossipStepper(GossipPeer):
         has_gradients: bool = True,  # False in a step that this worker skips
     ) -> None:
         "The part of a step before the optimizer's."
+        self.finish_rounds(buckets)
         for bucket in buckets:
             bucket.steps += is_counted
             self.algorithm.mix(bucket)
@@ -75,8 +76,17 @@ class GossipStepper(GossipPeer):
         "The part of a step after the optimizer's."
         for bucket in buckets:
             self.algorithm.send(bucket)
-        for _ in range(self.options.rounds_per_step - 1):
-            self.another_round(buckets)
+            bucket.rounds_left = self.options.rounds_per_step - 1 if bucket.sent_in == bucket.steps else 0
+
+    def finish_rounds(
+        self,
+        buckets: Sequence[GossipBucket],  # any
+    ) -> None:
+        "Run the remaining rounds of the latest step. The last one stays pending."
+        while unfinished := [bucket for bucket in buckets if bucket.rounds_left]:
+            self.another_round(unfinished)
+            for bucket in unfinished:
+                bucket.rounds_left -= 1
 
     def another_round(
         self,

@@ -208,7 +208,7 @@ class LoopMonitor:
 
     def _progress(self) -> int:
         "A number that is smaller on a worker for whose message another waits."
-        return self.gradients.passes + self._idle_steps + sum(bucket.steps for bucket in self._buckets)
+        return self.gradients.passes + self._idle_steps + sum(b.steps + b.rounds for b in self._buckets)
 
     # steps
 
@@ -230,7 +230,9 @@ class LoopMonitor:
             return
         with self._workers.communication():
             self._notify_join()
-            self.send_late(may_mix=True)
+            self.send_late()
+            if self._is_new_turn:  # the forward pass was in eval mode, or bypassed the wrapper
+                self._finish_rounds()
             if self.was_replaced and self._buckets and self._have_all_loaded():
                 for bucket in self._buckets:
                     self._remember_weights(bucket)
@@ -279,30 +281,33 @@ class LoopMonitor:
                 self._late.append(bucket)
         self._engine.after_update([bucket for bucket in due if not bucket.is_sent_late])
 
-    def send_late(
-        self,
-        may_mix: bool = False,  # whether several gossip rounds may change weights now: an update follows
-    ) -> None:
+    def send_late(self) -> None:
         "Start the exchanges that waited for the loop to change weights."
         if self._late:
             for bucket in self._late:
                 bucket.is_sent_late = bucket.is_changed(is_training=True)
             late, self._late = self._late, []
-            is_deferred = self.model.rounds_per_step > 1 and not may_mix
-            with self._workers.communication(), _deferred([b for b in late if b.is_sent_late and is_deferred]):
+            with self._workers.communication():
                 self._engine.after_update(late)
+
+    def _finish_rounds(self) -> None:
+        "Run the remaining gossip rounds, which needs all workers. Weights that the loop has set stay until the update."
+        if unfinished := [bucket for bucket in self._buckets if bucket.rounds_left]:
+            may_mix = self.allows_mixing()
+            with self._workers.communication(), _deferred([b for b in unfinished if b.is_sent_late or not may_mix]):
+                self._engine.finish_rounds(unfinished)
 
     def meet(self, call: str) -> None:
         "Wait for the others at a call. Who has left out the latest steps exchanges as often as they did."
         self.send_late()
-        if self.model.rounds_per_step > 1 and self.gradients.cycle.forward():  # the peers wait inside that step
-            self._exchange_without_update()
-        everyone = self._workers.meet(call, [bucket.steps for bucket in self._buckets])
+        everyone = self._workers.meet(call, [bucket.steps for bucket in self._buckets], self._finish_rounds)
         most = [max(steps) for steps in zip(*everyone)]
         with self._workers.communication():
             while behind := [bucket for bucket, steps in zip(self._buckets, most) if bucket.steps < steps]:
                 self._engine.before_update(behind, has_gradients=False)  # step by step, as the others sent them
                 self._engine.after_update(behind)
+                self._finish_rounds()
+                self.gradients.cycle.forward()  # the next forward pass must not catch up again
 
     # forward passes
 
@@ -330,8 +335,10 @@ class LoopMonitor:
             self._is_new_turn = True
             if self.gradients.may_end_early and self.gradients.compares_next:  # who has ended must say so first
                 self._notify_join(is_early=True)
-        if self.model.rounds_per_step == 1:
-            self.send_late()
+        self.send_late()
+        if self.model.training and any(bucket.rounds_left for bucket in self._buckets):
+            self._notify_join(is_early=True)  # workers without batches take part in these rounds
+            self._finish_rounds()
 
     def allows_mixing(self) -> bool:
         "Tell whether pending messages belong to the present weights; look first whether the loop has changed those."
@@ -532,7 +539,7 @@ class LoopMonitor:
     def _remember_weights(self, bucket: GossipBucket) -> None:
         "Have all workers begin to remember each other's weights, with those of the first."
         bucket.wait()
-        bucket.pending = None
+        bucket.pending, bucket.rounds_left = None, 0
         bucket.memory.pop("deferred", None)
         bucket.read_weights()
         reference = bucket.flat.clone()
@@ -675,7 +682,10 @@ class WithoutBatches(JoinHook):
                     [(name, p) for name, p in shared_parameters(model.module).items() if p.requires_grad]
                 )
             stepped = monitor._stepped or [model.engine.buckets]
-            buckets = stepped[next(self._turns) % len(stepped)]
+            turn = next(self._turns) % len(stepped)
+            if turn == 0:  # as in the others' forward pass
+                model.engine.finish_rounds(model.engine.buckets)
+            buckets = stepped[turn]
             model.engine.before_update(buckets, has_gradients=False)
             model.engine.after_update(buckets)
 

@@ -9,7 +9,7 @@ __all__ = []
 import json
 import time
 from collections import Counter
-from collections.abc import Generator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any
 
@@ -107,6 +107,7 @@ class Workers:
         self,
         call: str,  # that all make, as the user writes it
         mine: Any = None,  # to show the others; JSON
+        meanwhile: Callable[[], None] | None = None,  # work that the others may need in order to come
     ) -> list[Any]:  # what each has brought; raises UserError
         "Wait until all workers have come to the same call."
         if self.size == 1:
@@ -115,6 +116,8 @@ class Workers:
         store: Any = self.store
         keys = [f"meeting-{self._meetings}/{rank}" for rank in range(self.size)]
         store.set(keys[self.rank], json.dumps([call, mine]))
+        if meanwhile:
+            meanwhile()
         self._await(call, store, keys)
         store.delete_key(f"meeting-{self._meetings - 1}/{self.rank}")  # all have read it
         calls, brought = zip(*(json.loads(value) for value in store.multi_get(keys)))
