@@ -26,7 +26,10 @@ class EarlyRounds(Gossip):
 
 
 class FirstMoment(SharedMoment):
-    "Adam's first moment on its way to the peer, in two bits."
+    """Adam's first moment on its way to the peer, in two bits.
+
+    It is sent relative to the root of the second moment. Otherwise the quantization error of a block is a huge update
+    for those of its weights that have tiny gradients, and training diverges."""
 
     def __init__(self, optimizer: torch.optim.Optimizer, channel: int) -> None:
         self.optimizer, self.channel, self.pending = optimizer, channel, None
@@ -35,6 +38,10 @@ class FirstMoment(SharedMoment):
     @property
     def shared(self) -> list[Tensor]:
         return [state["exp_avg"] for state in self.optimizer.state.values()]
+
+    @property
+    def roots(self) -> list[Tensor]:
+        return [state["exp_avg_sq"].sqrt().add_(1e-8) for state in self.optimizer.state.values()]
 
     def zeros(self) -> Tensor:
         "A flat tensor with room for the moments, each in whole blocks."
@@ -46,21 +53,21 @@ class FirstMoment(SharedMoment):
 
     def send(self, exchange: Exchange | MemoryExchange, group: tuple[int, ...]) -> int:
         flat = self.zeros()
-        for moment, place in zip(self.shared, flat.split(self.sizes)):
-            place[: moment.numel()].view(moment.shape).copy_(moment)
+        for moment, root, place in zip(self.shared, self.roots, flat.split(self.sizes)):
+            torch.div(moment, root, out=place[: moment.numel()].view(moment.shape))
         self.pending = exchange.start(self.format.encode(flat, [self.zeros()], 0), group, self.channel)
         return self.pending.bytes
 
     def mix(self, rank: int, step: float) -> None:
-        "Add the mean of the messages minus the own one, which preserves the mean over all workers."
+        "Add the mean of the messages minus the own one."
         if not (pending := self.pending):
             return
         pending.wait()
         change = self.zeros()
         for member, message in zip(pending.group, pending.messages):
             self.format.add(change, message, step * (1 / len(pending.group) - (member == rank)))
-        for moment, place in zip(self.shared, change.split(self.sizes)):
-            moment.add_(place[: moment.numel()].view(moment.shape))
+        for moment, root, place in zip(self.shared, self.roots, change.split(self.sizes)):
+            moment.addcmul_(place[: moment.numel()].view(moment.shape), root)
         self.pending = None
 
 
