@@ -168,7 +168,7 @@ class Compare(unittest.TestCase):
             self.assertEqual(*(machine.log.read_text().splitlines()[-1] for machine in machines))
         self.assertEqual(first, second)
         ddp, gossip = first["trials"]
-        self.assertEqual(ddp["sent"], 2 * 100_000)  # bf16
+        self.assertEqual(ddp["sent"], 2 * 100_096)  # bf16, in whole blocks of 128
         self.assertLess(gossip["sent"], ddp["sent"] / 6)
 
 
