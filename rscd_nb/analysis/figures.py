@@ -99,7 +99,7 @@ def draw_bits(
     for label, mine in rows.groupby("label", sort=False):
         style = styles[str(label)]
         face = style["color"] if style["linestyle"] == "-" else "white"  # variants of a method are hollow
-        look = {"color": style["color"], "mfc": face, "marker": "o", "ls": "-" if len(mine) > 1 else "none"}
+        look: dict = {"color": style["color"], "mfc": face, "marker": "o", "ls": "-" if len(mine) > 1 else "none"}
         ax.errorbar(mine["bits"], mine["gain"], mine["margin"], capsize=3, elinewidth=0.8, label=label, **look)
         for row in mine.to_dict("records"):
             ax.plot([row["bits"]] * len(row["gains"]), row["gains"], ".", ms=4, color=style["color"], alpha=0.4)
