@@ -103,6 +103,17 @@ def mixed_dtypes(how: str, device: torch.device) -> list[list[float]]:
     return [gradient.cpu().unique().tolist() for gradient in gradients]
 
 
+def shared_gradient(device: torch.device) -> list[list[float]]:
+    """The gradients of three weights, two of which autograd leaves in memory that the backward pass still reads."""
+    first, second, third = weights = [nn.Parameter(torch.zeros(2**21, device=device)) for _ in range(3)]
+    mean, x = GradientMean(weights, dist.group.WORLD, "bf16"), torch.full((1, 2**21), dist.get_rank() * 1.0).to(device)
+    for _ in range(2):  # the first pass sends nothing before its end
+        first.grad = second.grad = third.grad = None
+        ((first * x + second[None] + third[None]) * x).sum().backward()
+    mean.close()
+    return [[bound.item() for bound in p.grad.cpu().aminmax()] for p in weights if p.grad is not None]
+
+
 def first_launch(device: torch.device) -> str:
     """The first operation on a group that only hierarchical All-Reduce uses."""
     group: Any = dist.new_group()
@@ -133,7 +144,7 @@ KINDS = {"fp32": (4, torch.float32, False), "bf16": (4, torch.bfloat16, False), 
 CASES = {f"{how} {kind}": partial(train, how, *setting) for how in HOWS for kind, setting in KINDS.items()}
 del CASES["machines scaled"], CASES["workers bf16"], CASES["exact scaled"]  # their code is covered by the others
 COUNTED = {f"{how} many": partial(train, how, 16, torch.float32, False) for how in HOWS} | {"memory": temporaries}
-COUNTED |= {"first launch": first_launch, "gossip": gossip_between_machines}
+COUNTED |= {"first launch": first_launch, "gossip": gossip_between_machines, "shared": shared_gradient}
 MIXED = {f"mixed {how}": partial(mixed_dtypes, how) for how in ("static_graph", "fp32", "bf16", "average_")}
 
 
@@ -189,6 +200,9 @@ class Costs(unittest.TestCase):
             self.assertEqual((worker["messages"], worker["on_world"]), ([0, 1], []))
             self.assertEqual(worker["own"][:1], [] if rank % 2 else ["allreduce"])
             self.assertEqual(sorted(worker["own"][1:]), [] if rank % 2 else ["recv", "send"])
+
+    def test_gradients_in_use_are_not_overwritten(self) -> None:
+        self.assertEqual(results("pretend")["shared"], [[[3.5, 3.5], [1.5, 1.5], [1.5, 1.5]]] * 4)
 
     def test_temporaries_are_bounded(self) -> None:
         for worker in results("pretend")["memory"]:

@@ -217,7 +217,7 @@ class _Compressed:
         self.params = self.reducer.params
         self._flags = torch.zeros(len(self.params), dtype=torch.float32, device=self.reducer.device)
         self._flag_reducer = HierarchicalAllReduce([self._flags], group, "fp32", machine)
-        self._stand_ins: list[tuple[int, Tensor]] = []  # for gradients that are missing or laid out otherwise
+        self._stand_ins: list[tuple[int, Tensor]] = []  # for gradients that are missing, laid out otherwise, or shared
         self._places = {id(p): place for place, p in enumerate(self.params)}
         self.bytes = self.reducer.bytes + self._flag_reducer.bytes
 
@@ -229,16 +229,21 @@ class _Compressed:
 
     def send(self, params: list[Tensor]) -> None:
         "Start to average the gradients of a bucket."
-        flat, absent = [], []
+        flat, absent, copies, originals = [], [], [], []
         for p in params:
             gradient = p.grad
-            if gradient is None or gradient.is_sparse or not _has_layout_of(gradient, p):
+            if gradient is None or gradient.is_sparse or not (_has_layout_of(gradient, p) and _is_free(gradient)):
                 self._stand_ins.append((self._places[id(p)], dense := torch.empty_like(p)))
-                absent.append(dense) if gradient is None else dense.copy_(gradient.to_dense())
+                if gradient is None:
+                    absent.append(dense)
+                else:
+                    copies.append(dense)
+                    originals.append(gradient.to_dense())
                 gradient = dense
             flat.append(in_memory_order(gradient))
         if absent:
             torch._foreach_zero_(absent)
+        copy_each(copies, originals)
         self.reducer.add(params, flat)
 
     def receive(self) -> None:
@@ -248,6 +253,7 @@ class _Compressed:
         self.reducer.finish()
         self._flag_reducer.finish()
         somebody, stand_ins, self._stand_ins = _somebody_has(self._flags, self.params), self._stand_ins, []
+        gradients, means = [], []
         for place, mean in stand_ins:
             p = self.params[place]
             if p.grad is None:
@@ -255,7 +261,9 @@ class _Compressed:
             elif p.grad.is_sparse:
                 p.grad = mean.to(p.dtype).to_sparse(p.grad.sparse_dim())
             else:
-                p.grad.copy_(mean)
+                gradients.append(p.grad)
+                means.append(mean)
+        copy_each(gradients, means)
 
 
 def _has_layout_of(gradient: Tensor, p: Tensor) -> bool:
@@ -341,10 +349,12 @@ class GradientMean:
                 "a weight got its gradient twice in one backward pass, and workers of a machine average it once; "
                 "pass use_reentrant=False to torch.utils.checkpoint."
             )
-        self.buckets[k].missing.remove(place)
+        if not self._compressed:  # else the bucket waits for the next hook: autograd still holds this gradient's memory
+            self.buckets[k].missing.remove(place)
         while self._knows_sparse and self._next < len(self.buckets) and not self.buckets[self._next].missing:
             self._send(self._next)
             self._next += 1
+        self.buckets[k].missing.discard(place)
 
     def _send(self, k: int) -> None:
         if k == 0 and self._compressed:

@@ -47,7 +47,8 @@ def backend_for(
 ) -> str | None:  # gloo, nccl; None: it has none
     "The library that moves a device's tensors within a process group."
     backends = dict(pair.split(":") for pair in dist.get_backend_config(group).split(","))
-    return backends.get(device.type)
+    name = backends.get(device.type)
+    return "nccl" if name and name.startswith("nccl") else name  # torch has variants, such as nccl2
 
 # %% ../../nbs/distributed/transport.ipynb #d73d9f77
 @dataclass

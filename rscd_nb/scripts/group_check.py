@@ -28,9 +28,10 @@ def init_without_nccl(
 ) -> None:  # raises UserError
     "Initialize the default process group, unless it cannot work without NCCL."
     given = inspect.signature(init).bind(*args, **kwargs).arguments
-    backends = set(dist.BackendConfig(dist.Backend(given.get("backend") or "undefined")).device_backend_map.values())
+    backends = dist.BackendConfig(dist.Backend(given.get("backend") or "undefined")).device_backend_map.values()
+    are_nccl = [name.startswith("nccl") for name in backends]
     connects_now = given.get("device_id") is not None and str(given["device_id"]) != "cpu"
-    if backends == {"nccl"} or ("nccl" in backends and connects_now):
+    if all(are_nccl) or (any(are_nccl) and connects_now):
         raise UserError(conflict)
     try:
         init(*args, **kwargs)
