@@ -145,6 +145,20 @@ def launches(compression: str, device: torch.device) -> list[tuple[str, str, str
     return list(pretend_nccl.launches)
 
 
+def launches_with_clamp(device: torch.device) -> list[tuple[str, str, str]]:
+    """Of gossip, beside the script's own collective, in a loop whose clamp changes weights on rank 0 only."""
+    model = parallelize(network(device))
+    optimizer, bound = torch.optim.SGD(model.parameters(), 0.1), 1e3 if torch.distributed.get_rank() else 0.01
+    pretend_nccl.launches.clear()
+    for k in range(4):
+        step(optimizer, model(batch(k, device)).square().mean())
+        for p in model.parameters():
+            p.data.clamp_(-bound, bound)
+        torch.distributed.all_reduce(torch.zeros(1, device=device))
+    model.finish_pending()
+    return list(pretend_nccl.launches)
+
+
 def disagreements(ranks: list[list[tuple[str, str, str]]]) -> list[tuple[int, int]]:
     """Pairs of ranks that launch on the groups that they share in different orders, on which NCCL may deadlock."""
     groups = [[group for _, group, _ in launched] for launched in ranks]

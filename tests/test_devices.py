@@ -74,6 +74,11 @@ class PretendCounts(unittest.TestCase):
             self.assertEqual({thread for launched in ranks for thread, _, _ in launched}, {"MainThread"})
             self.assertEqual(device_loops.disagreements(ranks), [])
 
+    def test_launch_order_when_one_rank_changes_weights(self) -> None:
+        ranks = Results("pretend", {"clamp": device_loops.launches_with_clamp})["clamp"]
+        self.assertGreater(len({group for _, group, _ in ranks[0]}), 1)
+        self.assertEqual(device_loops.disagreements(ranks), [])
+
 
 def asks_for_cuda(node: ast.AST) -> bool:
     if isinstance(node, ast.Attribute):

@@ -396,7 +396,8 @@ class HierarchicalAllReduce:
         self._missing = {k: len(segment.parts) for k, segment in enumerate(self._segments)}
         self._tag = _take_tags(self.group, 2 * len(self._segments))
         if not self._route.is_nccl:
-            self._exchanges = {k: self._new_exchange(k) for k in self._missing}
+            with self._stream.after(None):  # memory belongs to the stream that uses it
+                self._exchanges = {k: self._new_exchange(k) for k in self._missing}
         if self._rounds:
             self._errors.rescale(self._scale())
             self._kept = None if self._errors.scale is None else self._errors.of_shards.clone()

@@ -201,7 +201,8 @@ class LoopMonitor:
         self._idle_steps = 0  # of the others, while this worker has no batch
         self._lookout: Lookout | None = None  # until it is started
         workers = self._workers
-        if workers.size > 1 and backend_for(workers.device, workers.process_group) == "nccl":  # which raises nothing
+        self._uses_nccl = workers.size > 1 and backend_for(workers.device, workers.process_group) == "nccl"
+        if self._uses_nccl:  # which raises nothing
             store = PrefixStore("lookout", workers.store)
             self._lookout = Lookout(workers.world, store, workers.timeout, self._progress)
             Finalize(model, self._lookout.stop, exitpriority=-1)  # after the last messages
@@ -276,7 +277,9 @@ class LoopMonitor:
         "Start the exchange of the buckets whose phase has come, at once or when the loop has changed their weights."
         due = [bucket for bucket in buckets if self._engine.algorithm.is_due(bucket)]
         for bucket in due:
-            if bucket.is_sent_late:
+            if self._uses_nccl:  # all ranks must launch in one order, and only some may have seen a change
+                bucket.is_sent_late = False
+            elif bucket.is_sent_late:
                 bucket.note_weights()
                 self._late.append(bucket)
         self._engine.after_update([bucket for bucket in due if not bucket.is_sent_late])
