@@ -21,7 +21,7 @@ from torch.nn.parallel import DistributedDataParallel
 from ..core import UserError
 from .data_parallel import GossipDataParallel
 from .ddp_interface import TorchDDP
-from .devices import fork_rng, on_device
+from .devices import fork_rng, on_device, record_stream
 from .hierarchical import register_hierarchical
 from .local_sgd import ONLY_GOSSIP, DiLoCoDataParallel, refuse_options
 from .local_sgd import DiLoCoEngine as DiLoCoEngine
@@ -66,6 +66,9 @@ def powersgd_hook(
     def forget_overflow(averaged: Future[Tensor]) -> Tensor:
         mean = averaged.value()
         if k in state.error_dict:  # the first steps are not compressed
+            for used in (start, error, state.error_dict[k]):  # a callback runs on a stream of its own
+                if isinstance(used, Tensor):
+                    record_stream(used)
             is_finite = torch.stack(mean.aminmax()).isfinite().all()
             kept = 0 if error is None or scale is None else error
             state.error_dict[k] = state.error_dict[k].where(is_finite, kept)
