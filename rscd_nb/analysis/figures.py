@@ -90,7 +90,7 @@ def draw_trade_off(
 
 # %% ../../nbs/analysis/72_figures.ipynb #900f61eb
 def draw_bits(
-    rows: pd.DataFrame,  # of `outcomes`, with the columns `bits`, `label` (a curve each) and `note` (beside a point)
+    rows: pd.DataFrame,  # of `outcomes`, with the columns `bits` and `label`, which names a curve
 ) -> Figure:
     "Points of top-1 above All-Reduce against bits sent per weight: single runs, and means with 95 % intervals."
     fig, ax = plt.subplots(figsize=(8, 4.2), layout="constrained")
@@ -103,7 +103,6 @@ def draw_bits(
         ax.errorbar(mine["bits"], mine["gain"], mine["margin"], capsize=3, elinewidth=0.8, label=label, **look)
         for row in mine.to_dict("records"):
             ax.plot([row["bits"]] * len(row["gains"]), row["gains"], ".", ms=4, color=style["color"], alpha=0.4)
-            ax.annotate(row["note"], (row["bits"], row["gain"]), (6, -11), textcoords="offset points", fontsize=9)
     ax.set(xscale="log", xlabel="bits sent per weight and step", ylabel="top-1 accuracy minus All-Reduce's (points)")
     ticks = [2**k for k in range(8) if ax.get_xlim()[0] <= 2**k <= ax.get_xlim()[1]]
     ax.set_xticks(ticks, map(str, ticks))
