@@ -66,9 +66,9 @@ def powersgd_hook(
     def forget_overflow(averaged: Future[Tensor]) -> Tensor:
         mean = averaged.value()
         if k in state.error_dict:  # the first steps are not compressed
-            for used in (start, error, state.error_dict[k]):  # a callback runs on a stream of its own
+            for used in (start, error, state.error_dict[k], state.q_memory_dict[k]):
                 if isinstance(used, Tensor):
-                    record_stream(used)
+                    record_stream(used)  # a callback runs on a stream of its own
             is_finite = torch.stack(mean.aminmax()).isfinite().all()
             kept = 0 if error is None or scale is None else error
             state.error_dict[k] = state.error_dict[k].where(is_finite, kept)
