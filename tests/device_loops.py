@@ -9,7 +9,7 @@ import pretend_gpu
 import pretend_nccl
 import torch
 from device_fixture import Results, why_unavailable
-from device_training import TOLERANCES, batch, difference, flat, network
+from device_training import TOLERANCES, Normalized, batch, difference, flat, network
 from torch import Tensor, nn
 from torch.nn.utils.rnn import PackedSequence, pack_sequence
 
@@ -157,6 +157,22 @@ def launches_with_clamp(device: torch.device) -> list[tuple[str, str, str]]:
         torch.distributed.all_reduce(torch.zeros(1, device=device))
     model.finish_pending()
     return list(pretend_nccl.launches)
+
+
+def launches_with_sync_batchnorm(device: torch.device) -> list[int]:
+    """Operations launched between a large weight's gradient and the first layer's, without and with SyncBatchNorm."""
+    counts = []
+    for norm in (nn.Identity(), nn.SyncBatchNorm(16).eval()):
+        module = nn.Sequential(nn.Linear(16, 16), norm, nn.Linear(16, 16), nn.Linear(16, 2**17, bias=False)).to(device)
+        model, seen = parallelize(module), []
+        optimizer = Normalized(model.parameters(), lr=1e-3)
+        module[0].get_parameter("weight").register_hook(lambda _, seen=seen: seen.append(len(pretend_nccl.launches)))
+        for k in range(3):
+            loss = model(batch(k, device)).square().mean()
+            pretend_nccl.launches.clear()
+            step(optimizer, loss)
+        counts.append(seen[-1])
+    return counts
 
 
 def disagreements(ranks: list[list[tuple[str, str, str]]]) -> list[tuple[int, int]]:

@@ -74,6 +74,10 @@ class PretendCounts(unittest.TestCase):
             self.assertEqual({thread for launched in ranks for thread, _, _ in launched}, {"MainThread"})
             self.assertEqual(device_loops.disagreements(ranks), [])
 
+    def test_no_launch_among_those_of_sync_batchnorm(self) -> None:
+        for without, with_it in Results("pretend", {"norm": device_loops.launches_with_sync_batchnorm})["norm"]:
+            self.assertTrue(without > 0 == with_it, (without, with_it))
+
     def test_launch_order_when_one_rank_changes_weights(self) -> None:
         ranks = Results("pretend", {"clamp": device_loops.launches_with_clamp})["clamp"]
         self.assertGreater(len({group for _, group, _ in ranks[0]}), 1)

@@ -300,6 +300,7 @@ class GradientMean:
         self.params = [p for p in params if p.requires_grad]
         self.group, self.compression, self._machine, self._bucket_mb = group, compression, machine, bucket_mb
         self.is_on = True  # False: gradients only add up
+        self.overlaps = True  # False: nothing is sent before the backward pass has ended
         self._next: int | None = None  # the bucket to be sent next; None between backward passes
         self._hooks: list[Any] = []
         self._plan(sparse=[])
@@ -351,7 +352,8 @@ class GradientMean:
             )
         if not self._compressed:  # else the bucket waits for the next hook: autograd still holds this gradient's memory
             self.buckets[k].missing.remove(place)
-        while self._knows_sparse and self._next < len(self.buckets) and not self.buckets[self._next].missing:
+        may_send = self.overlaps and self._knows_sparse
+        while may_send and self._next < len(self.buckets) and not self.buckets[self._next].missing:
             self._send(self._next)
             self._next += 1
         self.buckets[k].missing.discard(place)

@@ -19,7 +19,7 @@ from weakref import WeakSet
 
 import torch
 from loguru import logger
-from torch import Tensor, optim
+from torch import Tensor, nn, optim
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_leaves
 
@@ -333,6 +333,8 @@ class GradientSharing:
         else:
             group = workers.machine.group if workers.machine else None
             self._mean = GradientMean(params, group) if group else None
+        if self._mean:  # a rank that lacks a gradient sends later, on the other side of SyncBatchNorm's collectives
+            self._mean.overlaps = not any(isinstance(m, nn.SyncBatchNorm) for m in self._buffers.module.modules())
 
     def _end_backward(self) -> None:
         "Count a backward pass, and look at its gradients."
