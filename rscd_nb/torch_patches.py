@@ -155,6 +155,14 @@ def storage_uses(tensor: "Tensor") -> int:
 
     return torch._C._storage_Use_Count(tensor.untyped_storage()._cdata)
 
+# %% ../nbs/07_torch_patches.ipynb #cd63c0b1
+def timeout_of(group: Any, device: Any, default: float) -> float:  # seconds
+    "The timeout of a process group; `default` if its backend has none."
+    try:
+        return group._get_backend(device).options._timeout.total_seconds()
+    except (AttributeError, RuntimeError):
+        return default
+
 # %% ../nbs/07_torch_patches.ipynb #21431976
 def move_inputs(inputs: Any, device: Any) -> Any:
     "Inputs on a device, as DistributedDataParallel moves them."

@@ -23,6 +23,7 @@ from torch.nn.utils.rnn import PackedSequence
 from torch.utils._pytree import tree_map
 
 from ..core import UserError
+from .devices import is_capturing
 from .input_history import InputHistory
 from .replicas import shared_buffers
 from .workers import Workers
@@ -240,7 +241,7 @@ class LatestInputs:
     def keep(self, args: Any, kwargs: Any) -> None:
         "Remember a forward pass of the training, if BatchNorm learns from it."
         self._trained = [m for m in self._norms if m.training]
-        if self._trained:
+        if self._trained and not is_capturing(self._device):  # a CUDA graph must not include the copy's stream
             self.history.add(args, kwargs, self._device)
 
     def _forward(self, batch: Any) -> None:

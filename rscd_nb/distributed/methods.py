@@ -31,7 +31,7 @@ from .replicas import shared_parameters, skip_equal_tensors, trained_parameters
 from .transport import Machine, count_workers, whereabouts
 from ..methods import METHODS as _TABLE
 from ..methods import OTHER_NAMES
-from ..torch_patches import loss_scale, watch_scalers, with_orthogonalize, without_gpu
+from ..torch_patches import loss_scale, timeout_of, watch_scalers, with_orthogonalize, without_gpu
 
 # %% ../../nbs/distributed/methods.ipynb #3daa3078
 def _orthogonalize(orthogonalize: Callable, matrices: Tensor, epsilon: float) -> None:
@@ -164,7 +164,8 @@ def _use_hierarchical(model: DistributedDataParallel, compression: str) -> float
     trained, workers, machine = trained_parameters(model.module), dist.get_world_size(model.process_group), None
     if workers == dist.get_world_size():
         with on_device(device := trained[0].device):
-            machine = Machine(count_workers(gather(whereabouts())), dist.get_rank(), device, timeout=600)
+            timeout = max(600, timeout_of(model.process_group, device, default=600))
+            machine = Machine(count_workers(gather(whereabouts())), dist.get_rank(), device, timeout)
     reducer = register_hierarchical(model, trained, compression, machine)
     return reducer.bytes + ring_factor(workers) * sum(p.nbytes for p in trained if not reducer.takes(p))
 
