@@ -1,4 +1,4 @@
-"""torchvision's ResNet-50, faster on a CPU with small images. For pavements_resnet50.toml."""
+"""ResNets that train faster on a CPU with small images. They have the usual layers, and differ only in rounding."""
 
 from functools import cache
 
@@ -6,6 +6,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import linear, pad
 from torchvision import models
+
+from rscd_nb.models import model as own_models
 
 MAX_POSITIONS = 16  # of a 3 x 3 convolution's output; above this, torch's own kernel is faster
 
@@ -37,10 +39,18 @@ class MatmulConv2d(nn.Conv2d):
         return linear(patches, self.weight.permute(0, 2, 3, 1).flatten(1)).permute(0, 3, 1, 2)
 
 
-def resnet50(num_classes: int) -> nn.Module:
-    """The same layers, names and function as torchvision's, up to rounding."""
-    model = models.resnet50(num_classes=num_classes)
+def _with_matmuls(model: nn.Module) -> nn.Module:
     for module in model.modules():
         if isinstance(module, nn.Conv2d):
             module.__class__ = MatmulConv2d
     return model
+
+
+def resnet50(num_classes: int) -> nn.Module:
+    """torchvision's ResNet-50."""
+    return _with_matmuls(models.resnet50(num_classes=num_classes))
+
+
+def narrow_resnet(num_classes: int) -> nn.Module:
+    """The project's narrow ResNet, of width 16."""
+    return _with_matmuls(own_models.narrow_resnet(num_classes, width=16))
