@@ -132,7 +132,7 @@ class TrainConfig(_Frozen):
     full_sync_steps: int = Field(0, ge=0, description="gossip: initial steps that average gradients by All-Reduce instead.")
     sync_epochs: float = Field(1.0, ge=0, description="Fully synchronous epochs before sync_every > 1 and low-rank gradient compression apply. Ignored by diloco.")
     bucket_mb: int | None = Field(None, ge=1, description="Bucket size in MiB. Unset: 25 (All-Reduce's first: 1); for quantized or hierarchical All-Reduce, 2; for gossip, the whole model.")
-    between: Literal["workers", "machines"] = Field("workers", description="gossip and allreduce: every worker communicates, or each machine averages its gradients and one of its workers communicates (with allreduce: hierarchical All-Reduce).")
+    between: Literal["workers", "machines"] = Field("workers", description="gossip, diloco and allreduce: every worker communicates, or each machine averages its gradients and one of its workers communicates (with allreduce: hierarchical All-Reduce).")
     shares: Literal["speed", "equal"] = Field("speed", description="between=machines: split a batch by machine speed, measured before the first step, or equally among workers.")
     workers_per_node: int | None = Field(None, ge=1, description="Overrides torchrun's value, to try multi-node topologies on one machine.")
     simulate: int = Field(0, ge=0, description="Workers to simulate in one process; 0 uses real workers.")

@@ -13,6 +13,7 @@ from ..core import UserError
 from ..distributed.local_sgd import DiLoCoEngine
 from ..distributed.options import GossipOptions
 from ..distributed.topology import Topology, make_topology
+from ..distributed.transport import count_machines
 
 # %% ../../nbs/algorithms/diloco.ipynb #3552c754
 class DiLoCo(Gossip):
@@ -25,6 +26,7 @@ class DiLoCo(Gossip):
         "order": ("awc",),
         "full_sync_steps": (0,),
         "rounds_per_step": (1,),
+        "between": ("workers", "machines"),
     }
     may_change = False
     engine_class = DiLoCoEngine
@@ -42,6 +44,8 @@ class DiLoCo(Gossip):
                 "train.strategy diloco averages over workers, but there is only one; start two or more, or choose "
                 "allreduce."
             )
+        if cfg.between == "machines":
+            count_machines(cfg, world_size)
         if cfg.overlap >= cfg.sync_every:
             raise UserError(
                 f"train.overlap {cfg.overlap} reaches the next exchange; make it less than train.sync_every, which is "

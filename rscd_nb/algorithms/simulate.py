@@ -228,7 +228,7 @@ class SimulatedMachines(SimulatedGossip):
 
     def _worker(self, model: nn.Module, steps_per_epoch: int, world: World) -> Parallel:
         cfg = self.cfg.model_copy(update={"between": "workers", "accumulate": self.cfg.accumulate * self._each})
-        machine = Gossip(model, cfg, steps_per_epoch, world)
+        machine = find_strategy(cfg.strategy)(model, cfg, steps_per_epoch, world)
         # The loss is divided by the workers, too, but a gradient is to overflow where a real worker's does.
         if cfg.precision == "fp16":
             machine._gradients.scale *= self._each

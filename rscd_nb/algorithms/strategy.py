@@ -255,7 +255,7 @@ class Parallel(_Replica, Renamed):
         if cfg.between not in own.get("between", ("workers",)):
             raise UserError(
                 f"train.between {cfg.between} is not supported by strategy {cfg.strategy}; "
-                "leave it at workers, or choose gossip or allreduce."
+                "leave it at workers, or choose gossip, diloco or allreduce."
             )
         if workers_may_change() and not cls.may_change:
             raise UserError(

@@ -100,7 +100,7 @@ def traffic_of(
     sums = wire == "fp32" if is_own(wire) or wire in WIRES else False
     if strategy == "diloco":
         overlap = rule.get("overlap", 0)
-        return Traffic("complete", sums, every, "step" if overlap else "nothing", math.inf, rule.get("fragments", 1), swaps=True, steps=max(1, overlap))
+        return Traffic("complete", sums, every, "step" if overlap else "nothing", math.inf, rule.get("fragments", 1), swaps=True, steps=max(1, overlap), inside=of_machines / of_fp32)
     just_in_time, rounds = rule.get("order") == "atc", rule.get("rounds_per_step", 1)
     inside = 1 / of_fp32 if rule.get("between") == "machines" else 0
     return Traffic(rule.get("topology") or "one-peer-exp", sums, every, "backward" if just_in_time else "step", of_fp32 * (rule.get("bucket_mb") or math.inf), 1 if strategy == "decent-dp" else every, swaps=strategy != "decent-dp", rounds=0 if rounds == "auto" else rounds, inside=inside)

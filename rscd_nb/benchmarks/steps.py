@@ -98,7 +98,7 @@ class InScript(Alone):
             order=cfg.order,
             topology=cfg.topology,
             between=cfg.between,
-            rounds_per_step=cfg.rounds_per_step,
+            rounds_per_step=None if cfg.rounds_per_step == "auto" else cfg.rounds_per_step,
         )
         self._forward, self.topology = self._wrapped, self._wrapped.topology
 

@@ -61,7 +61,7 @@ def check_training_together(
     shares_gpus = all(one.gpus for one in errands) and any(one.workers > one.gpus for one in errands)  # over gloo
     if t.device != "cpu" and not shares_gpus and (conflict := nccl_conflict(errands)):
         raise UserError(conflict)
-    may_differ = t.between == "machines" or t.strategy == "allreduce"
+    may_differ = (t.between == "machines" and t.strategy != "diloco") or t.strategy == "allreduce"
     if len(set(sizes)) > 1 and not may_differ:
         raise UserError(
             f"workers are {_workers_in_words(errands)}, and strategy {t.strategy} needs as many on each machine; "
