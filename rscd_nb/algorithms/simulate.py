@@ -227,7 +227,8 @@ class SimulatedMachines(SimulatedGossip):
         return self.cfg.simulate // self._each, 1
 
     def _worker(self, model: nn.Module, steps_per_epoch: int, world: World) -> Parallel:
-        cfg = self.cfg.model_copy(update={"between": "workers", "accumulate": self.cfg.accumulate * self._each})
+        as_one = {"between": "workers", "workers_per_node": 1, "accumulate": self.cfg.accumulate * self._each}
+        cfg = self.cfg.model_copy(update=as_one)
         machine = find_strategy(cfg.strategy)(model, cfg, steps_per_epoch, world)
         # The loss is divided by the workers, too, but a gradient is to overflow where a real worker's does.
         if cfg.precision == "fp16":

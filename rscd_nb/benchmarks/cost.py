@@ -291,7 +291,15 @@ def _message(rule: dict, weights: float) -> float:
         return message_bytes(rule, weights)
     return powersgd_bytes(_resnet50(), rule["wire_rank"]) * weights / sum(map(math.prod, _resnet50()))
 
+# %% ../../nbs/benchmarks/67_cost.ipynb #6c5a549f
+def resnet50_step_seconds(
+    rule: dict,  # settings of a method
+    machines: Machines,  # on which it runs
+) -> float:
+    "Seconds per step of ResNet-50, without the time to compress."
+    return step_seconds(rule, machines, _message(rule, sum(map(math.prod, _resnet50()))))
 
+# %% ../../nbs/benchmarks/67_cost.ipynb #43b403bb
 def on_ethernet(
     per_node: int = 1,  # GPUs behind a machine's network card
     workers: int = 8,  # in all
