@@ -12,6 +12,7 @@ SHIPPED = (  # found by rscd_nb.files in the package's folder _project, where th
     "config",
     "docs",
     "slurm",
+    "nbs/analysis/appendix.ipynb",
     "nbs/analysis/method.ipynb",
     "nbs/analysis/results.ipynb",
     "nbs/analysis/runs_method.ipynb",

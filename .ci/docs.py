@@ -23,12 +23,13 @@ from nbdev.config import get_config
 from nbdev.doclinks import _nbpath2html
 
 ROOT = Path(__file__).resolve().parent.parent
-REPORTS = ("reports/method.md", "reports/results.md")
+REPORTS = ("reports/method.md", "reports/results.md", "reports/appendix.md")
 OTHERS = {"README.md": "index.md", "CONTRIBUTING.md": "docs/contributing.md", "CHANGELOG.md": "docs/changelog.md"}
 ELSEWHERE = {  # notebooks that write a page, and the page that the site has in their place
     "nbs/index.ipynb": "README.md",
     "nbs/analysis/method.ipynb": "reports/method.md",
     "nbs/analysis/results.ipynb": "reports/results.md",
+    "nbs/analysis/appendix.ipynb": "reports/appendix.md",
 }
 TEMPLATES = ("nbs/analysis/runs_method.ipynb", "nbs/analysis/runs_results.ipynb")  # of reports on a user's own runs
 STUDY = "docs/study.md"

@@ -49,7 +49,7 @@ DISTRIBUTED = (  # how their names begin
     r"07_torch_patches|distributed/|algorithms/|8[23]_|devices|pretend_gpu|"
     r"jobs/machines|launcher/(agent|job_spec|rendezvous)|scripts/(patch_ddp|worker)"
 )
-PAGES = ("index.ipynb", "method.ipynb", "results.ipynb", "runs_method.ipynb", "runs_results.ipynb")  # of reports
+PAGES = tuple(f"{page}.ipynb" for page in ("index", "method", "results", "appendix", "runs_method", "runs_results"))
 COPY = (
     'set -e; tmp=$(mktemp -d); trap "rm -rf $tmp" EXIT; '
     "git ls-files -z --cached --others --exclude-standard | xargs -0 cp --parents -t $tmp; "

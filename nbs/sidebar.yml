@@ -12,6 +12,7 @@ website:
           - experiments/train.ipynb
           - analysis/method.ipynb
           - analysis/results.ipynb
+          - analysis/appendix.ipynb
       - section: Tutorials
         contents:
           - tutorials/first_run.ipynb
@@ -207,6 +208,7 @@ website:
           - analysis/71_compare.ipynb
           - analysis/72_figures.ipynb
           - analysis/73_race.ipynb
+          - analysis/road_surfaces.ipynb
           - analysis/74_best.ipynb
           - analysis/74_mistakes.ipynb
           - analysis/75_arms.ipynb

@@ -31,7 +31,7 @@ class Prose(unittest.TestCase):
 
     def test_no_number_is_typed(self):
         front = part(prose("index.ipynb"), "Method", "Pages")
-        pages = {"index": front, "method": prose("analysis/method.ipynb"), "results": prose("analysis/results.ipynb")}
+        pages = {"index": front} | {name: prose(f"analysis/{name}.ipynb") for name in ("method", "results", "appendix")}
         for name, text in pages.items():
             with self.subTest(name):
                 self.assertGreater(len(text), 500)

@@ -201,7 +201,7 @@ def _write_figures(new: Path, figures: Path) -> None:
 
 def _from_reports(text: str) -> str:
     "A page with links as they are in a folder beside docs/ and nbs/. Its notebook lies in nbs/analysis."
-    text = re.sub(r"\]\((?:runs_)?(method|results)\.ipynb", r"](\1.md", text)
+    text = re.sub(r"\]\((?:runs_)?(method|results|appendix)\.ipynb", r"](\1.md", text)
     text = re.sub(r"\]\(\.\./(?!\.\./)", "](../nbs/", text)
     return text.replace("](../../reports/", "](").replace("](../../", "](../")
 
@@ -216,7 +216,7 @@ def write_reports(
     found = load_runs(runs)
     _check_records(runs, found, out)
     check_folder(out)
-    pages = ("results", "method")
+    pages = ("results", "method", "appendix") if of_study else ("results", "method")
     with tempfile.TemporaryDirectory(dir=out) as new:
         notebooks = [ANALYSIS / f"{'' if of_study else 'runs_'}{page}.ipynb" for page in pages]
         texts = _execute_all([(notebook, {"runs": str(runs)}, Path(new)) for notebook in notebooks])
