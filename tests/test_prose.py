@@ -6,7 +6,7 @@ import unittest
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
-NAMES = r"CIFAR-\d+|ResNet-\d+|[Tt]op-1|95 %|30_topology"  # names and a convention; they count nothing
+NAMES = r"CIFAR-\d+|ResNet-\d+|[Tt]op-[15]|95 %|30_topology"  # names and a convention; they count nothing
 CODE = r"`[^`]*`|\]\([^)]*\)"  # inline code, values that a cell defines, and where links lead
 
 

@@ -1,6 +1,7 @@
 """A changed record changes the front page, or stops it where a claim no longer holds."""
 
 import json
+import re
 import shutil
 import tempfile
 import unittest
@@ -10,7 +11,7 @@ from rscd_nb.analysis.report import write_readme
 from rscd_nb.core import UserError
 
 ROOT = Path(__file__).resolve().parents[2]
-RACE, DEFAULTS = "records/cifar10-race_gossip_awc.jsonl", "records/cifar10-gossip_defaults.jsonl"
+DECENT, GOSSIP = (f"records/pavements-{arm}.jsonl" for arm in ("decent_dp", "gossip_machines"))
 
 
 def edit(path: Path, change) -> None:
@@ -31,20 +32,20 @@ class Pages(unittest.TestCase):
         shutil.copytree(ROOT / "reports/records", self.reports / "records")
 
     def test_changed_number_is_shown(self):
-        def improve(run):
-            [line for line in run["metrics"] if "top1" in line][-1]["top1"] = 87.6
+        def worsen(run):
+            run["record"]["final"]["top1"] -= 10 * (run["record"]["data"]["split"] != "IID")
 
-        edit(self.reports / RACE, improve)
+        edit(self.reports / DECENT, worsen)
         write_readme(self.reports, self.readme)
         changed = set(self.readme.read_text().splitlines()) ^ set((ROOT / "README.md").read_text().splitlines())
-        self.assertEqual(len([line for line in changed if line.startswith("| gossip")]), 2, changed)
-        self.assertIn("87.6 ± 0.0", "".join(changed))
+        before, after = sorted(map(int, re.findall(r"(\d+) points lower", "".join(changed))))
+        self.assertEqual((len(changed), after - before), (2, 10))
 
     def test_claim_without_support_stops_the_page(self):
         def spoil(run):
             run["record"]["final"]["top1"] -= 20
 
-        edit(self.reports / DEFAULTS, spoil)
-        with self.assertRaisesRegex(UserError, "index.ipynb claims what the records do not say: four workers match"):
+        edit(self.reports / GOSSIP, spoil)
+        with self.assertRaisesRegex(UserError, "index.ipynb claims what the records do not say: gossip matches"):
             write_readme(self.reports, self.readme)
         self.assertFalse(self.readme.exists())
