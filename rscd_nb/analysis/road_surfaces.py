@@ -112,7 +112,7 @@ def draw_skew(
             ax.fill_between(top1.index, top1["min"], top1["max"], color=style["color"], alpha=0.12, lw=0)
             ax.plot(top1["mean"], marker="o", ms=4, label=label, **style)
         ax.set_xticks(range(len(alphas)), [f"{alpha:g}".replace("inf", "∞ (IID)") for alpha in alphas])
-        ax.set(title="FixBN and logit adjustment" if remedies else "no remedy", xlabel="Dirichlet concentration α")
+        ax.set(title="FixBN and logit adjustment" if remedies else "baseline", xlabel="Dirichlet concentration α")
         ax.grid(alpha=0.3)
     axes[0].set_ylabel("top-1 accuracy (%)")
     axes[0].legend(fontsize=9, loc="lower left")
