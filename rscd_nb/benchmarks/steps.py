@@ -230,7 +230,7 @@ def time_steps(
     period = every * (len(topology.rounds) if topology else 1)  # rounds may differ: some stay within a node
     if is_gpu(device):  # NCCL connects two workers at their first message
         run(period)
-    guess = run(max(2, every))
+    guess = run(2, lead=1) if every == 1 else run(every)  # the first step may compile kernels
     block = period if period <= 32 else every  # a random matching has too many
     steps = block * max(1, math.ceil(4 / block), min(32, round(seconds / guess)) // block)
     per_step = run(steps, lead=every)
