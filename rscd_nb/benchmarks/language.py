@@ -10,8 +10,9 @@ import math
 import signal
 import sys
 import time
-from collections.abc import Callable, Iterator
-from dataclasses import asdict, dataclass, field
+from collections.abc import Callable, Collection, Iterator
+from dataclasses import asdict, dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from pydoc_data.topics import topics
 from statistics import median
@@ -55,14 +56,16 @@ class _Contender:
     options: dict[str, Any] = field(default_factory=dict)
 
 
-_CONTENDERS = {
+_METHODS = {
     "DDP": _Contender("ddp"),
     "DDP with PowerSGD": _Contender("powersgd"),
-    "DDP by machines": _Contender("ddp-machines"),
-    "DDP by machines, larger batch": _Contender("ddp-machines", batch=16),
+    "DDP by machines": _Contender("ddp-machines", options={"compression": "int4"}),
+    "decent-dp": _Contender("decent-dp"),
     "DiLoCo": _Contender("diloco", options={"between": "machines"}),
     "gossip": _Contender("gossip", options={"between": "machines"}),
 }
+_LARGER = ", larger batch"
+_CONTENDERS = _METHODS | {label + _LARGER: replace(method, batch=16) for label, method in _METHODS.items()}
 _UNHURRIED = "DDP with gossip's steps"  # however long they take
 
 
@@ -108,7 +111,7 @@ _INTERVAL = 16  # DiLoCo's steps between two exchanges
 
 def _seconds_a_step(contender: _Contender) -> float:
     "Mean time of some steps."
-    warm_up, timed = (_INTERVAL + 1, 3 * _INTERVAL) if contender.options else (3, _INTERVAL)
+    warm_up, timed = (_INTERVAL + 1, 3 * _INTERVAL) if "between" in contender.options else (3, _INTERVAL)
     ends = [time.perf_counter() for _ in _steps_of(contender, warm_up + timed, lr=1e-3, seed=0)]
     dist.barrier()
     return (ends[-1] - ends[warm_up - 1]) / timed
@@ -122,15 +125,33 @@ def _time_all(rounds: int) -> dict[str, list[float]]:
     return seconds
 
 # %% ../../nbs/benchmarks/language.ipynb #67820738
-def _best_rate(final_loss: Callable[[float], float], start: float) -> float:
-    "A learning rate that is better than its half and its double."
-    losses: dict[float, float] = {}
-    best = start
-    while untried := [lr for lr in (best, best / 2, best * 2) if lr not in losses]:
-        loss = final_loss(untried[0])
-        losses[untried[0]] = loss if math.isfinite(loss) else math.inf
-        best = min(losses, key=losses.__getitem__)
-    return best
+_Setting = dict[str, float]  # lr, and options of `parallelize`
+_NEIGHBORS: dict[str, Callable[[float], tuple[float, float]]] = {
+    "lr": lambda lr: (lr / 2, lr * 2),
+    "outer_momentum": lambda beta: (round(max(0, 2 * beta - 1), 6), round((1 + beta) / 2, 6)),
+    "outer_lr": lambda lr: (lr * 2, lr / 2),
+}
+
+
+def _tune(final_loss: Callable[[_Setting], float], start: _Setting, keys: Collection[str]) -> _Setting:
+    "A setting that no change of one of `keys` improves."
+    tried, best, lowest = [], start, math.inf
+    while True:
+        around = [best, *(best | {key: value} for key in keys for value in _NEIGHBORS[key](best[key]))]
+        if not (untried := [setting for setting in around if setting not in tried]):
+            return best
+        tried.append(untried[0])
+        if (loss := final_loss(untried[0])) < lowest:
+            best, lowest = untried[0], loss
+
+# %% ../../nbs/benchmarks/language.ipynb #5902a1ac
+def _select(method: str, final_loss: Callable[[str, _Setting], float]) -> tuple[str, _Setting]:
+    "A method's label with its better batch size, and the best setting for that."
+    start = {"lr": 4e-3} | ({"outer_momentum": 0.9, "outer_lr": 0.7} if method == "DiLoCo" else {})
+    best = {method: _tune(partial(final_loss, method), start, keys=start)}
+    if (larger := method + _LARGER) in _CONTENDERS:
+        best[larger] = _tune(partial(final_loss, larger), best[method], keys=["lr"])
+    return min(best.items(), key=lambda choice: final_loss(*choice))
 
 # %% ../../nbs/benchmarks/language.ipynb #20be6303
 _TUNING_SEED = 0  # the comparison has 1, 2, ...
@@ -140,20 +161,23 @@ def _train_all(steps: dict[str, int], seeds: int, journal: Journal) -> list[dict
     "Tune and train each method. Trainings in the journal are not repeated."
     is_first = dist.get_rank() == 0
 
-    def final_loss(label: str, lr: float, seed: int) -> float:
-        about = {"label": label, "lr": lr, "seed": seed}
+    def final_loss(label: str, setting: _Setting, seed: int = _TUNING_SEED) -> float:
+        options = {key: value for key, value in setting.items() if key != "lr"}
+        about = {"label": label, "lr": setting["lr"], "options": options, "seed": seed}
         for turn in journal.turns:
             if about.items() <= turn.items():
                 return turn["curve"][-1][1]
-        curve = _train(_CONTENDERS.get(label, _CONTENDERS["DDP"]), steps[label], lr, seed)
+        contender = _CONTENDERS.get(label, _CONTENDERS["DDP"])
+        curve = _train(replace(contender, options=contender.options | options), steps[label], setting["lr"], seed)
         journal.add(writes=is_first, **about, curve=curve)
         return curve[-1][1]
 
-    for label in tqdm(steps, "training", unit="method", disable=not is_first, file=sys.stderr):
-        lr = _best_rate(lambda lr, label=label: final_loss(label, lr, _TUNING_SEED), start=16e-3)  # type: ignore[misc]
+    for method in tqdm([*_METHODS, _UNHURRIED], "training", unit="method", disable=not is_first, file=sys.stderr):
+        label, setting = _select(method, final_loss)
         for seed in range(1, seeds + 1):
-            final_loss(label, lr, seed)
-    return [{key: turn[key] for key in ("label", "lr", "seed", "curve")} for turn in journal.turns if "curve" in turn]
+            final_loss(label, setting, seed)
+    trainings = [turn for turn in journal.turns if "curve" in turn]
+    return [{key: turn[key] for key in ("label", "lr", "options", "seed", "curve")} for turn in trainings]
 
 
 def _in_worker(job: Callable[..., Any], *args: Any) -> Any:
@@ -193,7 +217,7 @@ def _bench_language(
 def loss_curves(
     record: dict[str, Any],  # of the bench
 ) -> pd.DataFrame:  # a row for each score: label, lr, seed, step, loss, seconds
-    "Validation losses of the trainings at the best rates."
+    "Validation losses of the trainings at the best settings."
     of_step = {label: median(times) for label, times in record["timed"].items()}
     compared = [row for row in record["rows"] if row["seed"] != record["tuning_seed"]]
     curves = pd.DataFrame(compared).explode("curve", ignore_index=True)
@@ -219,7 +243,7 @@ def draw_losses(
     "Validation loss by time: a line through the means of the seeds, and a band from the lowest to the highest."
     figure, axes = plt.subplots(figsize=(9, 4), layout="constrained")
     curves = loss_curves(record)
-    for label in record["timed"]:
+    for label in curves[curves["label"] != _UNHURRIED]["label"].unique():
         loss = curves[curves["label"] == label].groupby("seconds")["loss"].agg(["min", "mean", "max"])
         colour, style = colour_of_label(label), "--" if "larger batch" in label else "-"
         axes.fill_between(loss.index, loss["min"], loss["max"], color=colour, alpha=0.2, lw=0)
@@ -245,7 +269,7 @@ def command(
     setting = (parse_rate(rate), parse_seconds(latency), seconds, seeds, blocks)
     check_folder(out)
     with going_on(out, "language", setting) as folder:
-        announce(60 * blocks + 5 * (seeds + 4) * seconds)
+        announce(90 * blocks + 5 * (seeds + 9) * seconds)
         record = _bench_language(*setting, kept=folder / "turns.jsonl")
         losses = final_losses(record)
         table = losses.assign(method=losses["method"].map(label_of)).to_markdown(index=False, floatfmt=".4g")
