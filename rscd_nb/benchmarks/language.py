@@ -129,7 +129,7 @@ _Setting = dict[str, float]  # lr, and options of `parallelize`
 _NEIGHBORS: dict[str, Callable[[float], tuple[float, float]]] = {
     "lr": lambda lr: (lr / 2, lr * 2),
     "outer_momentum": lambda beta: (round(max(0, 2 * beta - 1), 6), round((1 + beta) / 2, 6)),
-    "outer_lr": lambda lr: (lr * 2, lr / 2),
+    "outer_lr": lambda lr: (round(lr + 0.3, 6), round(max(0.1, lr - 0.3), 6)),
 }
 
 
