@@ -7,69 +7,43 @@ __all__ = []
 
 # %% ../../nbs/analysis/73_race.ipynb #612bfca9
 import math
-from typing import NamedTuple
 
 import pandas as pd
 
-from .compare import step_times
+from .road_surfaces import ALLREDUCE, DECENT, HIERARCHICAL, MACHINES
 from .runs import Run
-from .statistics import time_to_target
+from .statistics import interval, time_to_target
+from ..benchmarks.netbench import network_table
 
 # %% ../../nbs/analysis/73_race.ipynb #5d605654
-class Racer(NamedTuple):
-    "A method of the race."
-
-    label: str  # for a reader
-    bench: str  # that timed its steps
-    method: str  # its name there
-
-
-BENCH, LARGE = "network-race", "network-race-large"
-RACERS = {  # by arm of config/study/race.toml; two had eight epochs
-    "race_gossip_awc": Racer("gossip, adapt-while-communicate", BENCH, "Gossip int2 between machines"),
-    "race_gossip_atc": Racer("gossip, adapt-then-combine", BENCH, "Gossip int2 between machines ATC"),
-    "race_diloco16_longer": Racer("DiLoCo", BENCH, "DiLoCo int4 16"),
-    "race_local_sgd4": Racer("local SGD", BENCH, "local SGD 4"),
-    "race_decent_dp": Racer("decent-dp", BENCH, "decent-dp"),
-    "race_allreduce_large_best": Racer("All-Reduce, larger batch", LARGE, "All-Reduce"),
-    "race_allreduce": Racer("All-Reduce", BENCH, "All-Reduce"),
-    "race_powersgd8": Racer("PowerSGD", BENCH, "PowerSGD 8"),
-}
-BY_MACHINES = {  # the same mean gradient by a shorter way, so the accuracy of the same runs
-    "race_allreduce": Racer("hierarchical All-Reduce", BENCH, "DDP by machines"),
-    "race_allreduce_large_best": Racer("hierarchical All-Reduce, larger batch", LARGE, "DDP by machines"),
+BENCHES = {256: "network-distant", 1024: "network-distant-large"}  # by global batch size
+RACERS = {  # by arm of config/study/two_machines.toml: its label, and its method in the benchmarks
+    "race_allreduce": (ALLREDUCE, "DDP"),
+    "race_hierarchical_int4": (HIERARCHICAL, "DDP by machines int4"),
+    "race_powersgd8": ("PowerSGD", "DDP PowerSGD 8"),
+    "race_decent_dp": (DECENT, "decent-dp one-peer-exp"),
+    "race_diloco_machines": ("DiLoCo", "DiLoCo int4 16 between machines"),
+    "race_gossip_machines": (MACHINES, "GossipDataParallel int2 between machines"),
 }
 
 # %% ../../nbs/analysis/73_race.ipynb #c2181f9d
-def _seconds_after(run: Run, racer: Racer, steps: float, of_step: dict[tuple[str, str], float]) -> float:
-    "Seconds that a run's first steps take. PowerSGD and local SGD begin with some of DDP."
-    is_late = racer.method.startswith(("PowerSGD", "local SGD"))
-    begins = is_late * run.record["config"]["train"]["sync_epochs"] * run.steps_per_epoch
-    first = min(steps, begins)
-    return first * of_step[racer.bench, "All-Reduce"] + (steps - first) * of_step[racer.bench, racer.method]
-
-
 def race(
     runs: list[Run],  # of any settings
     benches: dict[str, dict],  # as `load_benches` gives
-) -> pd.DataFrame:  # a row for each scored epoch of each run: label, seed, clock, seconds, top1
-    "Accuracy by time. With `clock` the seconds are those of the training itself, else steps times a bench's seconds."
-    of_step: dict[tuple[str, str], float] = {}
-    for name in (BENCH, LARGE):
-        times = step_times(benches[name])
-        of_step |= {(name, method): seconds for method, seconds in zip(times["method"], times["seconds"], strict=True)}
-    table = []
+) -> pd.DataFrame:  # a row per run and epoch: label, batch, seed, steps, seconds, top1
+    "Accuracy against time. PowerSGD's warm-up steps take as long as All-Reduce's."
+    timed = {batch: network_table(benches[name]).set_index("method")["seconds"] for batch, name in BENCHES.items()}
+    rows = []
     for run in runs:
-        if (arm := run.record["arm"]) not in RACERS:
+        if run.record["arm"] not in RACERS or not run.setting.simulated:
             continue
-        clock = bool(run.setting.network)
-        racers = [RACERS[arm], BY_MACHINES[arm]] if arm in BY_MACHINES and not clock else [RACERS[arm]]
-        for racer in racers:
-            about = {"label": racer.label, "seed": run.seed, "clock": clock, "step": of_step[racer.bench, racer.method]}
-            for line in run.scores:
-                seconds = line["train_seconds"] if clock else _seconds_after(run, racer, line["step"], of_step)
-                table.append(about | {"steps": line["step"], "seconds": seconds, "top1": line["top1"]})
-    return pd.DataFrame(table)
+        (label, method), train = RACERS[run.record["arm"]], run.record["config"]["train"]
+        about, step = {"label": label, "batch": train["batch_size"], "seed": run.seed}, timed[train["batch_size"]]
+        warm_up = train["sync_epochs"] * run.steps_per_epoch if label == "PowerSGD" else 0
+        for line in run.scores:
+            seconds = warm_up * step["DDP"] + (line["step"] - warm_up) * step[method]
+            rows.append(about | {"steps": line["step"], "seconds": seconds, "top1": line["top1"]})
+    return pd.DataFrame(rows)
 
 # %% ../../nbs/analysis/73_race.ipynb #7cb5de2f
 GUESSING = 10.0  # top-1 in percent at the start, of ten classes
@@ -78,21 +52,20 @@ GUESSING = 10.0  # top-1 in percent at the start, of ten classes
 def shared_target(
     scored: pd.DataFrame,  # by `race`
 ) -> int:  # top-1, percent
-    "The highest whole number that every training reaches."
-    return math.floor(scored.groupby(["label", "seed", "clock"])["top1"].max().min())
+    "The highest whole number that every run reaches."
+    return math.floor(scored.groupby(["label", "batch", "seed"])["top1"].max().min())
 
 
 def finishes(
     scored: pd.DataFrame,  # by `race`
     target: float,  # top-1, percent
-) -> pd.DataFrame:  # a row for each run
-    "When each run reached the target, and where it ended."
+) -> pd.DataFrame:  # a row per method and batch size, the fastest first; seconds is nan if a seed misses the target
+    "Mean time to the target with its 95 % margin, and the mean final accuracy."
     rows = []
-    for _, run in scored.groupby(["label", "seed", "clock"]):
-        about = run.iloc[0][["label", "seed", "clock", "step"]].to_dict()
-        until = {
-            unit: time_to_target(zip(run[unit], run["top1"], strict=True), target, start=(0.0, GUESSING))
-            for unit in ("steps", "seconds")
-        }
-        rows.append(about | until | {"top1": run["top1"].iloc[-1]})
-    return pd.DataFrame(rows)
+    for _, arm in scored.groupby(["label", "batch"]):
+        curves = [run[["seconds", "top1"]].to_numpy() for _, run in arm.groupby("seed")]
+        times = [time_to_target(curve, target, start=(0.0, GUESSING)) for curve in curves]
+        seconds, margin = interval(times)
+        about = arm.iloc[0][["label", "batch"]].to_dict() | {"seeds": len(curves)}
+        rows.append(about | {"seconds": seconds, "margin": margin, "top1": arm.groupby("seed")["top1"].last().mean()})
+    return pd.DataFrame(rows).sort_values("seconds", ignore_index=True)

@@ -34,6 +34,15 @@ def points(
     return f"{sign}{near:.1f}" + ("" if math.isnan(half) else f" ± {max(0.1, half):.1f}")
 
 
+def with_margin(
+    mean: float,  # over seeds
+    half: float,  # of its 95 % interval; nan for none
+    digits: int = 0,  # after the decimal point
+) -> str:  # such as "84 ± 11"
+    "A mean and half its interval."
+    return f"{mean:.{digits}f}" + ("" if math.isnan(half) else f" ± {half:.{digits}f}")
+
+
 def to_unit(
     seconds: float,  # any
 ) -> str:  # such as "90 s", "12 min" or "3.5 h"
