@@ -38,7 +38,7 @@ class Pages(unittest.TestCase):
         edit(self.reports / DECENT, worsen)
         write_readme(self.reports, self.readme)
         changed = set(self.readme.read_text().splitlines()) ^ set((ROOT / "README.md").read_text().splitlines())
-        before, after = sorted(map(int, re.findall(r"(\d+) points lower", "".join(changed))))
+        before, after = sorted(map(int, re.findall(r"untuned decent-dp (\d+)", "".join(changed))))
         self.assertEqual((len(changed), after - before), (2, 10))
 
     def test_claim_without_support_stops_the_page(self):
