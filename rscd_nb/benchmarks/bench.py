@@ -64,7 +64,7 @@ MORE_METHODS: dict[str, dict] = {  # that are timed where they are asked for
     "DDP inside machines": {"strategy": "inside"},  # and nothing between them
     "DDP by machines": settings_of("ddp-machines"),  # inside each first, then between them once
     "DDP by machines int4": settings_of("ddp-machines", wire="int4"),
-    "DiLoCo int4 16 between machines": settings_of("diloco", between="machines"),
+    **{f"DiLoCo int4 {k} between machines": settings_of("diloco", between="machines", sync_every=k) for k in (8, 16)},
     "decent-dp alternating-exp-ring": settings_of("decent-dp", topology="alternating-exp-ring", optimizer="accum-adam"),  # the original study's
     "GossipDataParallel int2 ATC auto rounds": {"strategy": "data-parallel", "wire": "int2", "order": "atc", "rounds_per_step": "auto"},
     **{
