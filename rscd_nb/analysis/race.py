@@ -22,7 +22,7 @@ RACERS = {  # by arm of config/study/two_machines.toml: its label, and its metho
     "race_hierarchical_int4": (HIERARCHICAL, "DDP by machines int4"),
     "race_powersgd8": ("PowerSGD", "DDP PowerSGD 8"),
     "race_decent_dp": (DECENT, "decent-dp one-peer-exp"),
-    "race_diloco_machines": ("DiLoCo", "DiLoCo int4 16 between machines"),
+    "race_diloco_machines": ("DiLoCo", "DiLoCo int4 {sync_every} between machines"),
     "race_gossip_machines": (MACHINES, "GossipDataParallel int2 between machines"),
 }
 
@@ -41,7 +41,7 @@ def race(
         about, step = {"label": label, "batch": train["batch_size"], "seed": run.seed}, timed[train["batch_size"]]
         warm_up = train["sync_epochs"] * run.steps_per_epoch if label == "PowerSGD" else 0
         for line in run.scores:
-            seconds = warm_up * step["DDP"] + (line["step"] - warm_up) * step[method]
+            seconds = warm_up * step["DDP"] + (line["step"] - warm_up) * step[method.format_map(train)]
             rows.append(about | {"steps": line["step"], "seconds": seconds, "top1": line["top1"]})
     return pd.DataFrame(rows)
 

@@ -45,6 +45,8 @@ def final_scores(
     "Final accuracy of the runs on the pavement photographs."
     rows = []
     for run in runs:
+        if run.record["arm"] not in ARMS:
+            continue
         data, train = run.record["config"]["data"], run.record["config"]["train"]
         if run.setting.data == "pavements" and train["model"].endswith(model) and run.seed != TUNING_SEED:
             alpha = data["alpha"] if data["partition"] == "dirichlet" else float("inf")
