@@ -23,7 +23,7 @@ def said() -> dict[str, str]:
     )
     tuned = max(rates.rate_families(found), key=len)
     scaled = max(scale.scale_families(found), key=len)
-    skewed = max(findings.families(found), key=len)
+    skewed = max(findings.families([run for run in found if run.setting.data == "synthetic5400"]), key=len)
     calls: dict[str, Callable[[], object]] = {
         "runs.compare": lambda: runs.compare(clock),
         "runs.arms_table": lambda: runs.arms_table(clock).to_csv(index=False),
