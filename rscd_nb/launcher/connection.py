@@ -7,6 +7,7 @@ __all__ = []
 
 # %% ../../nbs/launcher/connection.ipynb #6a486ef0
 import errno
+import fcntl
 import json
 import platform
 import random
@@ -14,6 +15,7 @@ import re
 import select
 import socket
 import struct
+import termios
 import threading
 import time
 from collections.abc import Callable
@@ -28,6 +30,7 @@ from .clock import CLOCK
 # %% ../../nbs/launcher/connection.ipynb #f132f1c6
 _LONGEST = 1 << 16  # bytes of a message
 _KEEPALIVE = 5  # seconds between two probes
+_LINGER = 5  # seconds that `close` waits for an acknowledgement
 _USER_TIMEOUT = 24 * 3600 * 1000  # milliseconds until the kernel gives up
 _LAST_ANSWER = 8 + 12 * 4  # where Linux's tcp_info has it, in bytes; milliseconds
 
@@ -93,8 +96,17 @@ class Connection:
         return 0.0
 
     def close(self) -> None:
-        "Hang up."
-        self._stream.close()
+        "Close the connection once the peer has acknowledged all messages, unless it is gone or silent."
+        until, ended = time.monotonic() + _LINGER, select.poll()
+        with self._stream, suppress(OSError, ValueError):  # already closed
+            ended.register(self, select.POLLHUP)
+            is_alive = self.silence() < 2 * _KEEPALIVE
+            while is_alive and self._unacknowledged() and time.monotonic() < until:
+                is_alive = not ended.poll(10)
+
+    def _unacknowledged(self) -> int:
+        "Bytes in the send queue."
+        return struct.unpack("i", fcntl.ioctl(self, termios.TIOCOUTQ, bytes(4)))[0]
 
 
 def _plain(address: str) -> str:

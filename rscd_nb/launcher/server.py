@@ -150,10 +150,11 @@ class NodeRegistry:
 
     def close(self, **message: str) -> None:
         "Tell all others why they part, and hang up."
+        self.listener.close()
         for client in self.clients:
             client.send(**message)
+        for client in self.clients:  # may wait for an acknowledgement
             client.close()
-        self.listener.close()
 
 # %% ../../nbs/launcher/server.ipynb #76c86543
 _QUIET = 15.0  # seconds in which nobody comes, until fewer machines than possible begin
