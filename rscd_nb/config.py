@@ -99,7 +99,7 @@ class DataConfig(_Frozen):
 
 # %% ../nbs/01_config.ipynb #1c3f8953
 OWN = ("model", "strategy", "topology", "wire")  # fields of TrainConfig that may name FILE.py:NAME
-LATER = {"padding": 0, "simulate": 0, "width": 32, "depth": 1, "norm": "batch", "second_moment": "local", "scale_lr": "none", "outer_lr": 0.7, "outer_momentum": 0.9, "fragments": 1, "overlap": 0, "order": "awc", "rounds_per_step": 1, "full_sync_steps": 0, "logit_adjustment": 0.0, "fix_bn": None, "first_moment": "local", "weights": None, "between": "workers", "save_minutes": 0, "shares": "speed", "correct_noise": False}  # newer fields, with the value that older runs had: those keep their names
+LATER = {"padding": 0, "simulate": 0, "width": 32, "depth": 1, "norm": "batch", "second_moment": "local", "scale_lr": "none", "outer_lr": 0.7, "outer_momentum": 0.9, "fragments": 1, "overlap": 0, "order": "awc", "rounds_per_step": 1, "full_sync_steps": 0, "logit_adjustment": 0.0, "fix_bn": None, "first_moment": "local", "weights": None, "between": "workers", "save_minutes": 0, "shares": "speed", "correct_noise": False, "reshuffle": False}  # newer fields, with the value that older runs had: those keep their names
 SHARED = ("shared", "sketched")  # values of `second_moment` that workers average
 
 
@@ -149,6 +149,7 @@ class TrainConfig(_Frozen):
     accum_iter: int = Field(8, ge=1, description="accum optimizers: steps per update of the moments.")
     batch_size: int = Field(128, ge=1, description="Global batch size, over all workers.")
     epochs: int = Field(10, ge=1, description="Passes over the training set.")
+    reshuffle: bool = Field(False, description="IID data: draw the workers' shards anew in each epoch, as DistributedSampler does. Non-IID shards stay fixed.")
     warmup_epochs: float = Field(1.0, ge=0, description="Length of the linear warm-up.")
     warmup_factor: float = Field(0.01, gt=0, le=1, description="Initial fraction of lr.")
     min_lr: float = Field(1e-5, ge=0, description="End of the cosine schedule.")

@@ -88,6 +88,11 @@ def epoch_order(
     rounds = max(1, -(-count // len(shard)))
     return np.concatenate([rng.permutation(shard) for _ in range(rounds)])[:count]
 
+# %% ../../nbs/data/14_loader.ipynb #6b12c6c7
+def reshuffles(cfg: Config) -> bool:
+    "True if the workers get new shards in each epoch."
+    return cfg.train.reshuffle and cfg.data.split == "IID"
+
 # %% ../../nbs/data/14_loader.ipynb #c04da657
 _DOWN, _ACROSS = (3, 4, 6, 7), (2, 3, 7, 8)  # EXIF's orientations that reverse the rows, and the columns; from 5 on both change places after that
 
@@ -542,11 +547,15 @@ def train_loader(
     t = cfg.train
     steps = steps_per_epoch(len(split), t.batch_size, 1 if own else world_size)
     own = own or t.batch_size // world_size
-    images = RoadImages(split, t.crop, t.val_resize, t.min_scale, t.seed, cfg.data.on_bad_image == "skip", tuple(shards.values()), _none_yet(split), upright)
+    pools = (np.arange(len(split)),) if reshuffles(cfg) else tuple(shards.values())
+    images = RoadImages(split, t.crop, t.val_resize, t.min_scale, t.seed, cfg.data.on_bad_image == "skip", pools, _none_yet(split), upright)
 
     def order(epoch):
         each = [epoch_order(shard, steps * own, t.seed, epoch, rank).reshape(steps, own) for rank, shard in shards.items()]
-        return np.concatenate(each, axis=1).flatten()
+        positions = np.concatenate(each, axis=1).flatten()
+        if epoch and reshuffles(cfg):
+            return np.random.default_rng([t.seed, epoch, cfg.data.partition_seed, 2]).permutation(len(split))[positions]
+        return positions
 
     return loader_class(cfg.data.loader)(images, order, own * len(shards), device, cfg.data.decode_threads)
 

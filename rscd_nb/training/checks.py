@@ -23,7 +23,7 @@ from ..algorithms.simulate import check_memory, free_memory
 from ..config import OWN, Config, TrainConfig
 from ..core import UserError, check_folder, is_own
 from ..data.dataset import RoadData, read_dataset
-from ..data.loader import loader_class, steps_per_epoch
+from ..data.loader import loader_class, reshuffles, steps_per_epoch
 from ..data.memory import check_images_fit, memory_for
 from ..data.partition import partition
 from ..data.preload import preload
@@ -167,8 +167,9 @@ def plan(
         load_weights(make_model(t, len(data.classes)), t)
     if t.padding:
         here = min(1, processes_per_node / processes)  # share of the images
+        copies = processes_per_node if reshuffles(cfg) else here  # each process may need any training image
         check_images_fit(
-            memory_for(t, int(here * len(data.train)), int(here * len(data.val))), free_memory(torch.device("cpu"))
+            memory_for(t, int(copies * len(data.train)), int(here * len(data.val))), free_memory(torch.device("cpu"))
         )
     # A launcher that queried a GPU would keep a context on it, so there the worker checks.
     if t.simulate and (device := pick_device(t.device)).type == "cpu":
