@@ -41,8 +41,8 @@ test-least test-newest: test-%:
 	.venv-$*/bin/python .ci/install.py dev,export $*
 	.venv-$*/bin/python .ci/test.py distributed
 
-lab: .venv/installed  ## the notebooks in JupyterLab
-	.venv/bin/jupyter lab --LabApp.default_url=/lab/tree/nbs/start.ipynb --LabApp.app_settings_dir=.ci/lab --ContentsManager.pre_save_hook=rscd_nb.lab.before_saving $(if $(filter 0,$(shell id -u)),--allow-root)
+lab: .venv/tests  ## the notebooks in JupyterLab
+	PATH="$$PWD/.venv/bin:$$PATH" .venv/bin/jupyter lab --LabApp.default_url=/lab/tree/nbs/start.ipynb --LabApp.app_settings_dir=.ci/lab --ContentsManager.pre_save_hook=rscd_nb.lab.before_saving $(if $(filter 0,$(shell id -u)),--allow-root)
 
 slurm-lab: .venv/installed  ## a shell with a Slurm cluster on this machine (needs slurm-wlm and munge)
 	.venv/bin/python -m rscd_nb.jobs.slurmlab
