@@ -64,6 +64,7 @@ def execute(path: Path, folder: Path) -> None:
 def main() -> None:
     """Execute the notebooks that the command line names, or all."""
     os.environ["IN_TEST"] = "1"  # as nbdev_test does: tutorials train anew, in a temporary folder
+    os.environ["RSCD_LOG_STREAM"] = "stderr"  # log lines are not for pages
     without_outputs = set((ROOT / "nbs").rglob("*.ipynb")) - {ROOT / name for name in CHAPTERS}
     for path in map(Path, sys.argv[1:]) if sys.argv[1:] else sorted(without_outputs):
         path = path.resolve()

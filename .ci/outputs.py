@@ -74,7 +74,7 @@ def refresh(path: Path) -> None:
 
 def main() -> None:
     """Refresh the chapters that the command line names, or all."""
-    os.environ["IN_TEST"] = "1"
+    os.environ |= {"IN_TEST": "1", "RSCD_LOG_STREAM": "stderr"}
     chapters = [ROOT / name for name in CHAPTERS]
     for path in [Path(name).resolve() for name in sys.argv[1:]] or chapters:
         if path not in chapters:

@@ -31,6 +31,7 @@ website:
           - 00_core.ipynb
           - 00_files.ipynb
           - exports.ipynb
+          - console.ipynb
           - 01_config.ipynb
           - 02_methods.ipynb
           - 04_signals.ipynb
@@ -218,6 +219,7 @@ website:
           - analysis/77_advice.ipynb
           - analysis/77_study.ipynb
           - analysis/78_explore.ipynb
+          - analysis/legends.ipynb
           - lab.ipynb
           - analysis/79_quickstart.ipynb
           - analysis/runs_method.ipynb

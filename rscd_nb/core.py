@@ -39,6 +39,9 @@ from loguru import logger
 class UserError(Exception):
     "A mistake the user can mend: one sentence saying what is wrong, where, and what to do."
 
+    def _render_traceback_(self) -> list[str]:  # Jupyter shows the sentence alone, as commands do
+        return [f"{type(self).__name__}: {self}"]
+
 
 class Stopped(Exception):
     "The run was asked to stop and has saved its state: neither a failure nor the end."

@@ -17,6 +17,7 @@ TOP = {
     "__init__",
     "_modidx",
     "cli",
+    "lab",
     "lightning",
     "pytorch_lightning",
     "transformers",

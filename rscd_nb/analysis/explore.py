@@ -23,6 +23,7 @@ import seaborn as sns
 from matplotlib.figure import Figure
 from matplotlib.ticker import MaxNLocator
 
+from .legends import run_labels
 from .runs import Run, load_runs, read_metrics
 from ..config import TrainConfig, read_toml
 from ..core import UserError, read_json
@@ -247,9 +248,10 @@ class _Browser:
     def draw(self, _: Any = None) -> None:
         "The chosen runs' curves."
         with self.lock:
-            chosen = sorted(self.c.chosen.value)
-            methods = {name: _method_of(self.runs / name) for name in chosen}
-            fig = draw_curves({name: read_metrics(self.runs / name) for name in chosen}, methods) if chosen else None
+            folders = [self.runs / name for name in sorted(self.c.chosen.value)]
+            chosen = dict(zip(run_labels(folders), folders))
+            methods = {label: _method_of(run) for label, run in chosen.items()}
+            fig = draw_curves({label: read_metrics(run) for label, run in chosen.items()}, methods) if chosen else None
             _show(self.c, fig, "" if fig else "No run is selected. Click one; hold Ctrl or Shift to select several.")
 
     def look(self, _: Any = None) -> None:

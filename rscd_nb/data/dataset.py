@@ -38,6 +38,7 @@ import pyarrow.parquet as pq
 from loguru import logger
 from tqdm import tqdm
 
+from ..console import log_stream
 from ..core import Lock, UserError, cores, own_folder, stop_if_asked, write_atomic
 from .images import CONVERTIBLE, UNREAD, Look, inspect, is_named_image
 from .layouts import not_a_folder, what_is_there
@@ -257,7 +258,7 @@ def for_all_files(
     chunks = [paths[i : i + _CHUNK] for i in range(0, len(paths), _CHUNK)]
     pool = ThreadPoolExecutor(8) if len(paths) < few else ProcessPoolExecutor(min(most, 2 * cores()), mp_context=get_context("spawn"))
     results = []
-    with pool, tqdm(total=len(paths), desc=what, unit="image", unit_scale=True, delay=2, leave=False) as bar:
+    with pool, tqdm(total=len(paths), desc=what, unit="image", unit_scale=True, delay=2, leave=False, file=log_stream()) as bar:
         try:
             for part in pool.map(task, [str(root)] * len(chunks), chunks):
                 results += part
@@ -543,6 +544,9 @@ class Split:
     def __len__(self):
         return len(self.paths)
 
+    def __repr__(self) -> str:
+        return f"Split({len(self)} images)"
+
 # %% ../../nbs/data/12_dataset.ipynb #d6e76132
 @dataclass(frozen=True)
 class RoadData:
@@ -555,6 +559,10 @@ class RoadData:
     digest: str = ""  # of names, sizes and ends of all files: equal wherever the same files are
     left_out: tuple[str, ...] = ()  # paths of bad images, where those are skipped
     scored: str = "val"  # the folder that `val` is read from: test where there is no val
+
+    def __repr__(self) -> str:
+        sizes = ", ".join(f"{name}={len(split)}" for name, split in self.splits.items())
+        return f"RoadData({str(self.root)!r}, classes={len(self.classes)}, {sizes})"
 
     @cached_property
     def splits(self) -> dict[str, Split]:

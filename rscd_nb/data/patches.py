@@ -16,6 +16,7 @@ from pathlib import Path
 import numpy as np
 from PIL import Image
 
+from rscd_nb.console import log_stream
 from rscd_nb.core import UserError
 from rscd_nb.data.synthetic import RECIPE, VAL_START, recipe_of, render
 
@@ -39,7 +40,9 @@ def _write_split(folder: Path, indices: range) -> None:
     "Write the patches of these images of each class."
     from tqdm import tqdm
 
-    for name, index in tqdm([*product(SURFACES, indices)], f"generating {folder.name}", unit="image"):
+    for name, index in tqdm(
+        [*product(SURFACES, indices)], f"generating {folder.name}", unit="image", file=log_stream()
+    ):
         (folder / name).mkdir(parents=True, exist_ok=True)
         for k, patch in enumerate(patches(render(name, 0, index))):
             patch.save(folder / name / f"{index:07d}-{k}.jpg", quality=95)

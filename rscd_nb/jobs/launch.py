@@ -28,6 +28,7 @@ from loguru import logger
 from ..launcher.agent import environment_with, error_in, how_it_ended, run_agent, signal_handlers, threads_each
 from ..launcher.cluster import Cluster
 from ..config import OWN, Config, read_config, save_config
+from ..console import log_stream_name
 from ..core import Lock, Stopped, UserError, asked_to_stop, die_with_parent, expand, is_own, obey_parent, read_json, write_atomic, writing
 from ..exports import warn_if_not_exported
 from ..files import project_folder
@@ -440,7 +441,7 @@ def _attempt(
     # decent-dp takes a GPU wherever it sees one, so a run on the CPU must not see any.
     hidden = {"CUDA_VISIBLE_DEVICES": ""} if cfg.train.device == "cpu" else {}
     try:
-        with environment_with(**hidden):
+        with environment_with(**hidden, RSCD_LOG_STREAM=log_stream_name()):
             start(str(run_dir), nproc)
     except (ChildFailedError, WorkerDied) as e:
         return Outcome.of(_why(run_dir, e, patience))

@@ -231,6 +231,7 @@ class Kernel:
             connection_file, folder = json.loads(said)
             os.chdir(folder)
             os.environ |= {"IPYTHONDIR": os.path.dirname(connection_file), "MPLBACKEND": ""}  # empty: the kernel's own
+            os.environ.setdefault("RSCD_LOG_STREAM", "stderr")
             if os.path.exists("/dev/nvidiactl"):  # processes that decode images may not be forked from one that holds CUDA; to ask torch would begin to use it
                 start_forkserver(clean=True)
             sys.argv = ["ipykernel"]
@@ -254,7 +255,7 @@ def _manager(kernel: Kernel | None):
         def kernel_spec(self) -> KernelSpec:
             command = [sys.executable, "-m", "ipykernel_launcher", "-f", "{connection_file}", "--log-level=CRITICAL"]
             own = {"IPYTHONDIR": os.path.dirname(self.connection_file), "MPLBACKEND": ""}  # empty: the kernel's own
-            return KernelSpec(argv=command, display_name="this interpreter", language="python", env=own)
+            return KernelSpec(argv=command, display_name="this interpreter", language="python", env=own | {"RSCD_LOG_STREAM": "stderr"})
 
         async def _async_pre_start_kernel(self, **options):
             if kernel and self.provisioner is None:

@@ -29,6 +29,7 @@ from tqdm import tqdm
 
 import rscd_nb
 from ..config import Config
+from ..console import log_stream, log_to_console
 from ..core import UserError, read_jsonl, write_atomic, writing
 from ..distributed.process_group import World
 from ..launcher.progress import Pace
@@ -135,7 +136,7 @@ def start_log(
         file = _LogFile(path)
     logger.add(file, format="{time:YYYY-MM-DD HH:mm:ss.SSS} {level: <7} {message}", level="DEBUG")
     if rank == 0 if show is None else show:
-        logger.add(lambda line: tqdm.write(line, file=sys.stderr, end=""), format="{time:HH:mm:ss} {message}", level="INFO")
+        log_to_console()
 
 # %% ../../nbs/training/43_track.ipynb #7825b533
 def _answers(
@@ -270,7 +271,7 @@ class Tracker:
         self.run_dir, self.name, self.main = run_dir, cfg.train.name, world.leads_folder
         start_log(run_dir, world.rank, self.main)
         self._interval = float(os.environ.get("TQDM_MININTERVAL", 1))  # seconds
-        self._bar = tqdm(total=steps, desc=cfg.train.name, unit="step", disable=not self.main, mininterval=self._interval, dynamic_ncols=True)
+        self._bar = tqdm(total=steps, desc=cfg.train.name, unit="step", disable=not self.main, mininterval=self._interval, dynamic_ncols=True, file=log_stream())
         self._pace = Pace(steps, saves=True)
         self._on_gpu = world.device.type != "cpu"
         self._file = None
