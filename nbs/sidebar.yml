@@ -33,6 +33,7 @@ website:
           - exports.ipynb
           - console.ipynb
           - 01_config.ipynb
+          - cells.ipynb
           - 02_methods.ipynb
           - 04_signals.ipynb
           - 05_records.ipynb
@@ -148,6 +149,8 @@ website:
       - section: Training
         contents:
           - training/checks.ipynb
+          - training/own_files.ipynb
+          - training/same_run.ipynb
           - training/run.ipynb
           - training/trainer.ipynb
           - training/loaders.ipynb
@@ -182,6 +185,7 @@ website:
           - jobs/51_processes.ipynb
           - jobs/51_stopped.ipynb
           - jobs/52_launch.ipynb
+          - jobs/parameters.ipynb
           - jobs/53_netlab.ipynb
           - jobs/54_slurmlab.ipynb
           - jobs/55_sweep.ipynb

@@ -395,6 +395,11 @@ def sweep_command(
         option, needs = ("--slurm", "job on several nodes") if slurm else ("--network", "network")
         raise UserError(f"simulated workers share one process and need no {needs}: leave out {option}, or train.simulate in {file}.")
     if slurm:
+        from rscd_nb.jobs.launch import find_run
+        from rscd_nb.training.same_run import check_same_run
+
+        for cfg in this.configs:  # no job looks at a finished run
+            check_same_run(cfg, find_run(cfg, nodes * per_node, runs))
         return print(submit(this, todo, slurm, runs, report, account, options or ()) if todo else f"all {len(this)} runs have finished; nothing is submitted")
     for root in {cfg.data.root for cfg in this.configs}:
         write_missing(root)

@@ -14,10 +14,10 @@ import os
 import re
 import tomllib
 import unicodedata
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from shlex import quote
-from typing import Literal, get_args
+from typing import Any, Literal, Self, get_args
 
 import tomli_w
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, ValidationInfo, field_serializer, field_validator, model_validator
@@ -182,6 +182,15 @@ class TrainConfig(_Frozen):
             values = {("sync_every" if name == "every" else name): value for name, value in values.items()}
         return values
 
+    @field_validator(*OWN, mode="before")
+    @classmethod
+    def _from_cell(cls, value: object, info: ValidationInfo) -> object:
+        return as_text(info.field_name, value)
+
+    def model_copy(self, *, update: Mapping[str, Any] | None = None, deep: bool = False) -> Self:
+        "A copy with other values, which may be functions and classes too."
+        return super().model_copy(update={key: as_text(key, value) for key, value in (update or {}).items()}, deep=deep)
+
     @field_validator("rounds_per_step", mode="wrap")
     @classmethod
     def _or_auto(cls, value, validate):
@@ -209,6 +218,15 @@ class TrainConfig(_Frozen):
         if self.first_moment == "mixed" and self.second_moment not in SHARED:
             raise ValueError(f"first_moment mixed is for second_moment shared and sketched, not for {self.second_moment}; set first_moment=local, or another second_moment")
         return self
+
+# %% ../nbs/01_config.ipynb #ac8a2216
+def as_text(field: str, value: Any) -> Any:
+    "FILE.py:NAME for a function or a class in a field that may name one; any other value as it is."
+    if field not in OWN or not callable(value):
+        return value
+    from rscd_nb.cells import save_definition
+
+    return save_definition(f"train.{field}", value)
 
 # %% ../nbs/01_config.ipynb #a51ced01
 def last_name(

@@ -127,6 +127,8 @@ def find(
     "An object by its name, from a table or from a file of the user's."
     if name in known:
         return known[name]
+    if key.startswith("train.") and "get_ipython" in (cells := vars(sys.modules["__main__"])) and callable(cells.get(name)):
+        raise UserError(f"there is no {key} {name!r}; to use the one defined in a cell, pass {name} itself, without quotes.")
     if not is_own(name):
         raise UserError(f"there is no {key} {name!r}: {nearest(name, known)} For a custom one, use FILE.py:NAME.")
     path, _, attribute = name.rpartition(":")

@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
+from ..cells import is_from_cell
 from ..config import Config, read_config
 from ..core import UserError, read_json
 from ..records import packed_run
@@ -46,12 +47,24 @@ def _keys_to_show(runs: list[dict[str, Any]]) -> list[str]:
     return shown or ["name"]
 
 
+def _name_cells(runs: list[dict[str, Any]]) -> None:
+    "Call code from cells by its name, and number its later versions."
+    versions: dict[str, dict[str, int]] = {}
+    for run in runs:
+        for key in [key for key, value in run.items() if is_from_cell(str(value))]:
+            file, _, name = run[key].rpartition(":")
+            known = versions.setdefault(name, {})
+            number = known.setdefault(file, len(known) + 1)
+            run[key] = name if number == 1 else f"{name} ({number})"
+
+
 def run_labels(
     runs: Iterable[str | Path],  # run folders
 ) -> list[str]:  # such as "lr=0.01, seed=1"; the folder's name where no setting tells a run from another
     "A label for each run."
     folders = [Path(run) for run in runs]
     settings = [_settings(folder) for folder in folders]
+    _name_cells(settings)
     keys = _keys_to_show([run for run in settings if run])
     labels = [", ".join(run[k] if k == "name" else f"{k}={run[k]}" for k in keys if run) for run in settings]
     return [label if label and labels.count(label) == 1 else folder.name for label, folder in zip(labels, folders)]

@@ -204,12 +204,16 @@ def _own_rounds(name: str, function: Callable, n: int, per_node: int) -> _Rounds
 
 # %% ../../nbs/distributed/topology.ipynb #470163b7
 def make_topology(
-    name: str,  # one of TOPOLOGIES, or FILE.py:FUNCTION
+    name: str | Callable,  # one of TOPOLOGIES, FILE.py:FUNCTION, or such a function
     world_size: int,  # workers
     workers_per_node: int | None = None,  # None: all on one node
 ) -> Topology:  # raises UserError for an impossible size
     "The meetings of `world_size` workers. A single worker meets nobody, whatever the name."
-    function, per_node = find("topology", name, TOPOLOGIES), workers_per_node or world_size
+    if isinstance(name, str):
+        function, is_custom = find("topology", name, TOPOLOGIES), is_own(name)
+    else:
+        function, is_custom, name = name, True, str(getattr(name, "__name__", "custom"))
+    per_node = workers_per_node or world_size
     if world_size == 1:
         return Topology(name, 1, (((0,),),))
     if world_size % per_node:
@@ -217,7 +221,7 @@ def make_topology(
             f"topology {name} needs nodes of equal size, "
             f"but {world_size} workers do not divide into nodes of {per_node}."
         )
-    rounds = _own_rounds(name, function, world_size, per_node) if is_own(name) else function(world_size, per_node)
+    rounds = _own_rounds(name, function, world_size, per_node) if is_custom else function(world_size, per_node)
     return Topology(os.path.basename(name), world_size, tuple(tuple(map(tuple, groups)) for groups in rounds))
 
 # %% ../../nbs/distributed/topology.ipynb #f353f0c2

@@ -7,7 +7,6 @@ __all__ = ['StoppedElsewhere', 'NOTEBOOK', 'run_workers', 'run_id', 'find_run', 
            'getting_on', 'run_agent', 'RunFailed', 'Interrupted', 'WorkerDied']
 
 # %% ../../nbs/jobs/52_launch.ipynb #b7343864
-import hashlib
 import json
 import os
 import platform
@@ -156,6 +155,8 @@ def _places_of_notes(run_dir: Path) -> list[Path]:
 # %% ../../nbs/jobs/52_launch.ipynb #c4c742f9
 def worker_main(run_dir: str, environment: dict[str, str]) -> None:
     "Execute the experiment notebook: what a worker, a forked process, does in the launcher's environment."
+    from rscd_nb.jobs.parameters import parameters_of
+
     die_with_parent()
     adopt(environment)
     rank, run = int(os.environ["RANK"]), Path(run_dir)
@@ -168,7 +169,7 @@ def worker_main(run_dir: str, environment: dict[str, str]) -> None:
         obey_parent()
         try:
             with writing(out):
-                execute_notebook(NOTEBOOK, out, {"run_dir": run_dir}, show=is_shown, kernel=kernel)
+                execute_notebook(NOTEBOOK, out, parameters_of(run_dir), show=is_shown, kernel=kernel)
         except KeyboardInterrupt:
             os._exit(130)  # Ctrl-C: the launcher says it once
         except Exception as error:
@@ -227,6 +228,8 @@ def launch(
         start_forkserver()  # it imports while this process does, and looks at the data
     from rscd_nb.distributed.process_group import pick_device
     from rscd_nb.training.checkpoint import images_of
+    from rscd_nb.training.own_files import forget_edited_modules
+    from rscd_nb.training.same_run import check_same_run
     from rscd_nb.training.train import plan
 
     if cluster is None or cluster.node == 0:
@@ -249,15 +252,13 @@ def launch(
     if not cluster:
         mention_stopped(run_dir, cfg, nproc, suffix)
     with _stoppable(), getting_on(run_dir, cluster):
+        check_same_run(cfg, run_dir)
+        forget_edited_modules(cfg.train)
         if _needs_no_copy(cfg, run_dir):
-            if leads:
-                _compare_own(cfg, run_dir)
             return _say_finished(run_dir)
         data = plan(cfg, world_size, nproc, images_of(run_dir)).data
         # The processes of a job that Slurm has taken back may need a moment to end.
         with _held(run_dir, patience=60 if in_job else 1) if leads else nullcontext():
-            if leads:
-                _compare_own(cfg, run_dir)
             if not _finished(run_dir, data):
                 if leads:
                     _prepare(cfg, run_dir)
@@ -349,37 +350,10 @@ def getting_on(
             Path(note).touch()
 
 
-def _own_files(cfg: Config, run_dir: Path) -> list[tuple[Path, Path]]:
-    "The user's files that an experiment names, and what its run keeps of each: a run's name does not tell what they hold."
-    files = {field: Path(name.rpartition(":")[0]) for field in OWN if is_own(name := getattr(cfg.train, field))}
-    if cfg.train.weights and expand(cfg.train.weights).exists():  # otherwise a model on Hugging Face
-        files["weights"] = import_module("rscd_nb.models.weights").find_weights(cfg.train.weights)
-    return [(path, run_dir / "own" / f"{field}-{path.name}{'.sha256' * (path.suffix != '.py')}") for field, path in files.items()]
-
-
-def _kept(path: Path) -> bytes:
-    "What a run keeps of a user's file: a program whole, of weights the digest."
-    if path.suffix == ".py":
-        return path.read_bytes()
-    with open(path, "rb") as file:
-        return hashlib.file_digest(file, "sha256").hexdigest().encode()
-
-
-def _compare_own(cfg: Config, run_dir: Path) -> None:
-    "Say which of the user's files has changed since a run began."
-    for path, copy in _own_files(cfg, run_dir):
-        if copy.is_file() and copy.read_bytes() != _kept(path):
-            so = "was trained with an older one" if (run_dir / "record.json").exists() else "started with an older one and resumes with this one"
-            logger.warning(f"{path} has changed: {run_dir.name} {so}; for a whole run with it delete that folder, or set another train.name")
-
-
 def _prepare(cfg: Config, run_dir: Path) -> None:
     from rscd_nb.training.train import make_run_dir
 
     make_run_dir(run_dir)
-    for path, copy in _own_files(cfg, run_dir):
-        if not copy.exists():
-            write_atomic(copy, _kept(path))
     _forget_failures(run_dir)
     # The workers run elsewhere (papermill's kernels start beside the notebook): their paths must not depend on it.
     local = cfg.data.preload

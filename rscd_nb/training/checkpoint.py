@@ -19,6 +19,7 @@ from loguru import logger
 from torch import nn
 from torch.utils._pytree import tree_leaves
 
+from ..cells import is_from_cell
 from ..config import Config, TrainConfig
 from ..core import UserError, read_json, replacing, writing
 from ..models.model import make_model
@@ -262,6 +263,8 @@ def load_model(
         raise UserError(f"there is no {path}; give the folder of a run that has been validated at least once.")
     try:
         state = torch.load(path, map_location="cpu", weights_only=True)
+        if is_from_cell(name := state["train"]["model"]) and not Path(name.rpartition(":")[0]).is_file():  # on another machine
+            state["train"]["model"] = str(Path(run_dir) / "own" / f"model-{Path(name).name}")
         model = make_model(TrainConfig.model_validate(state["train"]), len(state["classes"]))
         model.load_state_dict(state["weights"])
     except (OSError, RuntimeError, ValueError, KeyError, EOFError, pickle.UnpicklingError) as e:

@@ -20,8 +20,9 @@ from torch import Tensor, nn
 
 from ..algorithms.registry import check_strategy
 from ..algorithms.simulate import check_memory, free_memory
-from ..config import OWN, Config, TrainConfig
-from ..core import UserError, check_folder, is_own
+from ..cells import is_from_cell
+from ..config import Config, TrainConfig
+from ..core import UserError, check_folder
 from ..data.dataset import RoadData, read_dataset
 from ..data.loader import loader_class, reshuffles, steps_per_epoch
 from ..data.memory import check_images_fit, memory_for
@@ -31,6 +32,7 @@ from ..distributed.process_group import pick_device
 from ..models.model import find_model, make_model
 from ..models.weights import load_weights
 from .division import check_division
+from .own_files import code_files
 
 # %% ../../nbs/training/checks.ipynb #6099203d
 def allows_uneven_batches(t: TrainConfig) -> bool:
@@ -188,9 +190,7 @@ def make_run_dir(
 # %% ../../nbs/training/checks.ipynb #a30144ed
 def check_ranks_agree(cfg: Config, data: RoadData) -> None:
     "Raise UserError on all ranks unless they have the same images, configuration and custom files."
-    files = [
-        Path(name.rpartition(":")[0]).read_bytes().hex() for field in OWN if is_own(name := getattr(cfg.train, field))
-    ]
+    files = [path.read_bytes().hex() for name, path in code_files(cfg.train).items() if not is_from_cell(f"{name}:")]
     mine = hashlib.sha256(json.dumps([data.digest, cfg.train.model_dump(mode="json"), files]).encode()).hexdigest()
     digests = [None] * dist.get_world_size()
     dist.all_gather_object(digests, mine)

@@ -21,14 +21,16 @@ from ..algorithms.strategy import Parallel
 from ..config import Config, save_config
 from ..core import Stopped, UserError, die_with_parent, writing
 from ..data.partition import save_partition
-from ..distributed.process_group import World, process_group, raise_on_all_ranks
+from ..distributed.process_group import World, gather, process_group, raise_on_all_ranks
 from ..models.model import make_model
 from ..models.weights import load_weights
 from .checkpoint import images_of
 from .checks import check_ranks_agree, make_run_dir, plan
 from .doubts import doubts_about_copies
+from .own_files import forget_edited_modules, keep_files
 from .pauses import Stopwatch
 from .run_summary import log_plan
+from .same_run import check_same_run, finished_record
 from .track import Tracker, provenance
 
 # %% ../../nbs/training/run.ipynb #54ac6c06
@@ -62,7 +64,10 @@ class Run:
         self.cfg, self.watch, self.world = cfg, Stopwatch(), World.from_env(cfg.train.device)
         if self.world.size > 1:
             die_with_parent()
+        check_same_run(cfg, Path(run_dir))
+        forget_edited_modules(cfg.train)
         self.plan = plan(cfg, self.world.size, self.world.local_size, images_of(Path(run_dir)))
+        self.record = finished_record(Path(run_dir), self.plan)  # None: there is something left to train
         self.folder, self.provenance = make_run_dir(run_dir), provenance()
         self.duplicates: list[str] = []  # warnings about images that are in both splits
         self._pretrained, self._is_open = "", False
@@ -80,10 +85,16 @@ class Run:
         "Connect to the other workers, and wrap the model in the configured strategy. Follow it by `with run:`."
         if hasattr(self, "track"):
             raise UserError("this run has already been started; create a new Run, or run all cells again.")
+        size = sum(p.numel() for p in model.parameters() if p.requires_grad)
+        if self.record and self.record["parameters"] != size:
+            raise UserError(
+                f"{self.folder} was trained with a model of {self.record['parameters']} parameters, not {size}; "
+                "train in another folder, or delete this one."
+            )
         _connection.close()  # a notebook may have left an earlier run open
         t, steps_per_epoch = self.cfg.train, self.plan.steps_per_epoch
         torch.manual_seed(t.seed + self.world.rank)  # dropout differs between workers
-        steps = int(min(t.max_steps or math.inf, t.epochs * steps_per_epoch))
+        steps = 0 if self.record else int(min(t.max_steps or math.inf, t.epochs * steps_per_epoch))
         self.track = Tracker(self.cfg, self.folder, self.world, steps)
         with ExitStack() as stack:
             stack.enter_context(_closing(self.track))
@@ -97,8 +108,13 @@ class Run:
 
     def _announce(self) -> None:
         "Write the configuration and the partition, compare them between workers, and log what is about to happen."
+        if all(gather(bool(self.record))):
+            logger.info(f"{self.folder.name} has finished already; delete the folder to run it again")
+            return
+        self.record = None  # machines with folders of their own finish it together, from the last checkpoint
         with raise_on_all_ranks():
             if self.world.leads_folder:
+                keep_files(self.cfg.train, self.folder)
                 with writing(path := self.folder / "config.toml"):
                     save_config(self.cfg, path)
                 self.save_partition()

@@ -266,16 +266,17 @@ class Tracker:
         cfg: Config,  # the experiment
         run_dir: Path,  # the run's folder
         world: World,  # this process among the workers
-        steps: int,  # of the whole run, for the progress bar
+        steps: int,  # of the whole run, for the progress bar; 0: it has finished, and needs only the log
     ):
         self.run_dir, self.name, self.main = run_dir, cfg.train.name, world.leads_folder
+        self._config = json.loads(json.dumps(cfg.model_dump(mode="json")), parse_constant=str)  # JSON has no infinity
         start_log(run_dir, world.rank, self.main)
         self._interval = float(os.environ.get("TQDM_MININTERVAL", 1))  # seconds
-        self._bar = tqdm(total=steps, desc=cfg.train.name, unit="step", disable=not self.main, mininterval=self._interval, dynamic_ncols=True, file=log_stream())
+        self._bar = tqdm(total=steps, desc=cfg.train.name, unit="step", disable=not (self.main and steps), mininterval=self._interval, dynamic_ncols=True, file=log_stream())
         self._pace = Pace(steps, saves=True)
         self._on_gpu = world.device.type != "cpu"
         self._file = None
-        self._wandb = start_wandb(cfg, run_dir) if world.rank == 0 else None
+        self._wandb = start_wandb(cfg, run_dir) if world.rank == 0 and steps else None
 
     def start(
         self,
@@ -289,7 +290,7 @@ class Tracker:
         with writing(path):
             write_atomic(path, "".join(json.dumps(line) + "\n" for line in lines))
             self._file = open(path, "ab", buffering=0)
-        state = {"steps": self._bar.total, "job": os.environ.get("RSCD_JOB"), "host": platform.node(), "started": time.time(), "from_step": step}
+        state = {"steps": self._bar.total, "job": os.environ.get("RSCD_JOB"), "host": platform.node(), "started": time.time(), "from_step": step, "config": self._config}
         with writing(self.run_dir / "state.json"):
             write_atomic(self.run_dir / "state.json", json.dumps(state))
         self._bar.update(step)

@@ -73,6 +73,8 @@ def fit(
 ) -> dict:  # the run's record; raises Stopped
     "Train to the end, starting from the newest checkpoint if there is one."
     with run:  # closes the logs and the process group
+        if run.record:  # it has finished before
+            return run.record
         trainer = Trainer(run, parallel)
         while not trainer.is_done():
             metrics = train_epoch(trainer)
