@@ -49,6 +49,8 @@ website:
           - data/12_dataset.ipynb
           - data/lettering.ipynb
           - data/13_partition.ipynb
+          - data/windows.ipynb
+          - data/readers.ipynb
           - data/14_loader.ipynb
           - data/14_archives.ipynb
           - data/parquet.ipynb

@@ -10,7 +10,10 @@ import io
 import itertools
 import time
 from collections import Counter
+from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Annotated
 
@@ -19,13 +22,14 @@ import pandas as pd
 import torch
 import typer
 from PIL import Image
+from torch import Tensor
 from torch.utils.data import DataLoader
 from tqdm import tqdm
 
 from .bench import Journal, Out, announce, circumstances, going_on, numbers, save_bench
 from ..core import UserError, check_folder, cores, expand
 from ..data.dataset import Split, read_dataset
-from ..data.loader import MEAN, STD, DaliLoader, RoadImages, collate, dali_pipeline, feed_pipeline, loader_class
+from ..data.loader import MEAN, STD, DaliLoader, RoadImages, collate, dali_pipeline, feed_pipeline, file_batch, loader_class
 from ..data.synthetic import recipe_of
 from ..training.track import provenance
 
@@ -80,7 +84,7 @@ class _DaliStage:
     "DALI's pipeline on bytes in memory, up to a stage."
 
     def __init__(self, images: RoadImages, batches: list[list[int]], threads: int, upto: str):
-        self.batches = [[images.encoded(p, 0) for p in batch] for batch in batches]
+        self.batches = [file_batch([images.encoded(p, 0) for p in batch]) for batch in batches]
         self.pipe = dali_pipeline(images.size, len(batches[0]), threads, CPU, upto)
 
     def epoch(self, epoch: int = 0):
@@ -88,18 +92,55 @@ class _DaliStage:
             feed_pipeline(self.pipe, batch)
             self.pipe.share_outputs()
             self.pipe.release_outputs()
-            yield None, batch
+            yield None, batch.files
 
 
 STAGES = {"DALI: decode": "decode", "+ resize": "resize", "+ normalise": "normalise"}  # column of the table -> stage
 
 # %% ../../nbs/benchmarks/61_loaderbench.ipynb #fd41bbd6
+class _PlainDali:
+    "DALI's own reader, random crop and copy to torch, two batches ahead."
+
+    def __init__(self, images: RoadImages, batches: list[list[int]], threads: int) -> None:
+        from nvidia.dali import Pipeline, fn, types
+
+        self.count = len(batches)
+        with Pipeline(len(batches[0]), threads, None, seed=1) as self.pipe:
+            files, labels = fn.readers.file(files=[images.split.paths[p] for batch in batches for p in batch])
+            crops = fn.decoders.image_random_crop(files, random_area=[images.min_scale, 1.0], output_type=types.RGB)
+            crops = fn.resize(crops, size=[images.size] * 2, interp_type=types.INTERP_LINEAR, antialias=True)
+            mean, std = ([255 * v for v in values] for values in (MEAN, STD))
+            self.pipe.set_outputs(fn.crop_mirror_normalize(crops, mirror=fn.random.coin_flip(), mean=mean, std=std, output_layout="HWC"), labels)
+        self.pipe.build()
+        self.pipe.schedule_run()  # the first call runs two batches
+        for _ in range(2):
+            self.pipe.share_outputs()
+            self.pipe.release_outputs()
+
+    def epoch(self, epoch: int = 0) -> Iterator[tuple[Tensor, Tensor]]:
+        from nvidia.dali.plugin.pytorch import feed_ndarray
+
+        for _ in range(min(2, self.count)):
+            self.pipe.schedule_run()
+        for i in range(self.count):
+            images, labels = (output.as_tensor() for output in self.pipe.share_outputs())
+            batch = feed_ndarray(images, torch.empty(images.shape())), feed_ndarray(labels, torch.empty(labels.shape(), dtype=torch.int32))
+            self.pipe.release_outputs()
+            if i + 2 < self.count:  # a batch beyond the block would run in another loader's turn
+                self.pipe.schedule_run()
+            yield batch
+
+# %% ../../nbs/benchmarks/61_loaderbench.ipynb #c66735c3
 def _loaders(split: Split, size: int, threads: int, batches: list[list[int]]) -> dict[str, object]:
-    images, pillow = (kind(split, size, size, 0.35) for kind in (RoadImages, PillowImages))
+    images, pillow = (kind(split, size, size, 0.35, whole=torch.zeros(len(split), dtype=torch.uint8).share_memory_()) for kind in (RoadImages, PillowImages))
     order, batch = np.concatenate(batches), len(batches[0])
     made = {}
     if loader_class("auto") is DaliLoader:
         made["DALI"] = DaliLoader(images, lambda epoch: order, batch, CPU, threads)
+        made["DALI, first epoch"] = DaliLoader(replace(images, whole=None), lambda epoch: order, batch, CPU, threads)
+        with suppress(RuntimeError):  # it refuses some files that our loader reads
+            _rate(plain := _PlainDali(images, batches, threads))
+            made["plain DALI"] = plain
     made["torchvision"] = _KeptWorkers(images, batches, threads)
     made["Pillow"] = _KeptWorkers(pillow, batches, threads)
     if "DALI" in made:
@@ -113,6 +154,33 @@ def _rate(loader) -> float:  # images/s
     return sum(len(labels) for _, labels in loader.epoch()) / (time.perf_counter() - began)
 
 # %% ../../nbs/benchmarks/61_loaderbench.ipynb #e36f6d2e
+_READY = "ready tensors"
+_STEPPED = ("DALI", "DALI, first epoch", "plain DALI", "torchvision", "Pillow")
+
+
+class _StandInStep:
+    "The host's part of a GPU's training step."
+
+    def __init__(self, seconds: float) -> None:
+        self.half, self.tensor = seconds / 2, torch.zeros(1)
+        self.launches = round(self.half * 1000 / min(self._launch(1000) for _ in range(20)))
+
+    def _launch(self, count: int) -> float:  # seconds
+        began = time.perf_counter()
+        for _ in range(count):
+            self.tensor.neg_()
+        return time.perf_counter() - began
+
+    def milliseconds(self, batches: Iterable) -> float:
+        "Mean time of a step, from the arrival of the first batch."
+        starts = []
+        for _ in batches:
+            starts.append(time.perf_counter())
+            self._launch(self.launches)
+            time.sleep(self.half)
+        return 1000 * (time.perf_counter() - starts[0]) / len(starts)
+
+# %% ../../nbs/benchmarks/61_loaderbench.ipynb #999edac8
 def bench_loaders(
     split: Split,  # whose images are loaded
     sizes: tuple[int, ...] = (176, 224),  # side of the training crop, pixels
@@ -129,11 +197,12 @@ def bench_loaders(
     done = Counter((turn["size"], turn["threads"]) for turn in journal.turns)
     torch.set_num_threads(1)  # of the process that normalises: the threads under test are the loaders' own
     try:
+        step = _StandInStep(0.060 * batch / 64)  # ResNet-50 on an A40
         if kept:
             alone = 1 / _rate(_DecodeOnly(RoadImages(split, sizes[0], sizes[0], 0.35), some[:1], 1))  # seconds an image
             rounds = {(size, n): blocks + 1 - done[size, n] for size, n in itertools.product(sizes, threads) if done[size, n] < blocks}
-            images = 7 * batch * batches  # of a round, with seven loaders at most
-            announce(sum(count * images * alone / min(n, cores()) for (_, n), count in rounds.items()))
+            images = 9 * batch * batches  # of a round, with nine loaders at most
+            announce(sum(count * (images * alone / min(n, cores()) + (len(_STEPPED) + 1) * batches * 2 * step.half) for (_, n), count in rounds.items()))
         with tqdm(total=len(sizes) * len(threads) * (blocks + 1), desc="timing loaders", unit="round") as bar, circumstances(journal=journal) as facts:
             for size, n in itertools.product(sizes, threads):
                 bar.update(done[size, n] + (done[size, n] == blocks))
@@ -144,12 +213,15 @@ def bench_loaders(
                     rates = {name: _rate(loader) for name, loader in loaders.items()}
                     if block:
                         about = {"size": size, "threads": n, "block": block}
-                        journal.add(size=size, threads=n, rows=[{"loader": name, **about, "images_per_s": rate} for name, rate in rates.items()])
+                        fed = {_READY: range(batches)} | {name: loaders[name].epoch() for name in _STEPPED if name in loaders}
+                        steps = [{"loader": name, **about, "step_ms": step.milliseconds(source)} for name, source in fed.items()]
+                        journal.add(size=size, threads=n, steps=steps, rows=[{"loader": name, **about, "images_per_s": rate} for name, rate in rates.items()])
                     bar.update()
     finally:
         torch.set_num_threads(before)
     rows = [row for turn in journal.turns for row in turn["rows"]]
-    return {"kind": "loader", "rows": rows, "batch": batch, "images": len(split), "cores": cores(), "torch": torch.__version__, **facts}
+    steps = [row for turn in journal.turns for row in turn.get("steps", [])]
+    return {"kind": "loader", "rows": rows, "steps": steps, "batch": batch, "images": len(split), "cores": cores(), "torch": torch.__version__, **facts}
 
 # %% ../../nbs/benchmarks/61_loaderbench.ipynb #014ea9db
 def loader_table(
@@ -172,7 +244,12 @@ def loader_markdown(
     "The table as Markdown."
     table = loader_table(record).reset_index()
     formats = {"images/s": "{:.0f}", "to torchvision": "{:.2f}", "to decode only": "{:.2f}"}
-    return table.assign(**{k: table[k].map(f.format) for k, f in formats.items()}).to_markdown(index=False, disable_numparse=True)
+    if record.get("steps"):  # older records have none
+        steps = pd.DataFrame(record["steps"]).rename(columns={"size": "crop", "step_ms": "step (ms)"})
+        steps = steps.groupby(["crop", "threads", "loader"], as_index=False)["step (ms)"].median()
+        table = pd.concat([table.merge(steps, how="left"), steps[steps["loader"] == _READY]], ignore_index=True).sort_values(["crop", "threads"])
+        formats["step (ms)"] = "{:.1f}"
+    return table.assign(**{k: table[k].map(f.format, na_action="ignore").fillna("") for k, f in formats.items()}).to_markdown(index=False, disable_numparse=True)
 
 # %% ../../nbs/benchmarks/61_loaderbench.ipynb #e49d7f24
 def draw_loaders(
@@ -183,7 +260,7 @@ def draw_loaders(
 
     rows = pd.DataFrame(record["rows"])
     cases, names = list(rows.groupby(["size", "threads"], sort=False)), [n for n in dict.fromkeys(rows["loader"]) if n != "decode only"]
-    fig = Figure(figsize=(2.6 * len(cases) + 1, 3.2), layout="constrained")
+    fig = Figure(figsize=(3.2 * len(cases) + 1, 3.5), layout="constrained")
     for ax, ((size, threads), part) in zip(fig.subplots(1, len(cases), squeeze=False, sharey=True)[0], cases):
         for x, name in enumerate(names):
             rates = part.loc[part["loader"] == name, "images_per_s"]

@@ -24,7 +24,7 @@ def _jpeg_adds_up(data: bytes) -> bool:
     import simplejpeg
 
     try:
-        simplejpeg.decode_jpeg(data, colorspace="GRAY", fastdct=True, min_factor=8, strict=True)
+        simplejpeg.decode_jpeg(data, colorspace="GRAY", fastdct=True, min_height=1, min_width=1, strict=True)
     except ValueError as e:
         spare = re.search(r"(\d+) extraneous bytes before marker 0xd9", str(e))
         return int(spare[1]) <= _HARMLESS if spare else bool(_UNJUDGED.search(str(e)))
