@@ -55,6 +55,8 @@ website:
           - data/14_archives.ipynb
           - data/parquet.ipynb
           - data/15_memory.ipynb
+          - data/copying.ipynb
+          - data/leases.ipynb
           - data/15_preload.ipynb
           - data/16_check.ipynb
           - data/16_jpegs.ipynb
@@ -157,6 +159,7 @@ website:
           - training/trainer.ipynb
           - training/loaders.ipynb
           - training/progress.ipynb
+          - training/data_wait.ipynb
           - training/step_log.ipynb
           - training/evaluation.ipynb
           - training/saving.ipynb

@@ -6,6 +6,7 @@
 #SBATCH --ntasks-per-node=8
 #SBATCH --gpus-per-node=T4:8
 #SBATCH --cpus-per-task=4
+#SBATCH --switches=1@00:30:00
 #SBATCH --time=24:00:00
 #SBATCH --signal=USR1@120
 #SBATCH --requeue

@@ -49,6 +49,8 @@ def predicted(
         for run in arm.runs:
             scores = [line | {"train_seconds": clock.at(line["step"]) + work * line["step"]} for line in run.scores]
             times = run.record["times"] | {"train_seconds": scores[-1]["train_seconds"]}
+            waited = times.get("data_wait_share", 0) * run.record["times"]["train_seconds"]
+            times["data_wait_share"] = waited / times["train_seconds"]
             found.append(Run(run.record | {"times": times}, scores))
     return found
 

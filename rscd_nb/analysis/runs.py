@@ -23,7 +23,7 @@ from ..core import UserError, read_json
 from ..methods import display_names, in_words
 from ..records import PackedRun, read_packed
 from ..released import released_names
-from ..training.metrics import how_to_mend, read_metrics
+from ..training.metrics import how_to_mend, is_data_bound, read_metrics
 
 # %% ../../nbs/analysis/70_runs.ipynb #bc673c58
 class Setting(NamedTuple):
@@ -125,12 +125,20 @@ class Run:
         return len(self.record["data"]["classes"]) > 10
 
     @property
+    def waited_for_data(self) -> bool:
+        "True if its times are the loader's rather than the method's."
+        times = self.record["times"]
+        return is_data_bound(times.get("data_wait_share", 0), times["train_seconds"] or 0)
+
+    @property
     def untimed(self) -> str:  # a sentence; empty if the run's times mean something
         "The reason why the run has no times."
         if self.setting.simulated:
             return "The workers were simulated in one process, so there are no times."
         if self.beside or self.record.get("disturbed", False) or self.record.get("shares_gpu", False):
             return "The machine had other work at the same time, so the times of these runs are left out."
+        if self.waited_for_data:
+            return "Workers waited for data for more than a tenth of the time, so the times of these runs are left out."
         times = [self.record["times"]["train_seconds"], self.record.get("images_per_s")]
         times += [line.get("train_seconds") for line in self.scores]
         return "Some times of these runs are not known, so they are left out." if None in times else ""

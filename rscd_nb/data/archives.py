@@ -8,14 +8,15 @@ __all__ = []
 # %% ../../nbs/data/14_archives.ipynb #d91fa003
 import io
 import os
+import struct
 import tempfile
 import threading
 import zipfile
 import zlib
 from collections import Counter
-from dataclasses import dataclass
 from importlib import import_module
 from pathlib import Path
+from typing import BinaryIO, NamedTuple
 
 import pyarrow as pa
 
@@ -25,6 +26,7 @@ from rscd_nb.data.dataset import (
     LITTER,
     NAMES,
     NOW,
+    ORIGINAL_ARCHIVES,
     Listing,
     for_all_files,
     list_folder,
@@ -79,8 +81,7 @@ def _places(split: str, members: list[str]) -> dict[str, str]:  # member -> path
     return {member: "/".join([split, *parts]) for member, parts in here.items() if len(parts) > 1}
 
 # %% ../../nbs/data/14_archives.ipynb #82c03fff
-@dataclass(frozen=True)
-class Item:
+class Item(NamedTuple):
     "A file of a data folder, which may lie in an archive."
 
     path: str  # relative to the data folder
@@ -88,6 +89,8 @@ class Item:
     crc: int | None  # CRC-32 of the content, where the source says it
     source: str  # the file, or the archive
     member: str | None = None  # in the archive
+    offset: int = 0  # of the member's header in the archive
+    packed: int = 0  # bytes of the member in the archive
 
 
 def _name(member: zipfile.ZipInfo) -> str:
@@ -114,7 +117,9 @@ def items_in(path: Path, split: str) -> tuple[list[Item], str]:  # and what is l
     if not to:
         raise UserError(f"{path} holds no image; expected <class>/*.jpg (or .png, .webp) in it.")
     images = [(to[names[m.filename]], m) for m in members if names[m.filename] in to]
-    items = [Item(place, m.file_size, m.CRC, str(path), m.filename) for place, m in images]
+    items = [
+        Item(place, m.file_size, m.CRC, str(path), m.filename, m.header_offset, m.compress_size) for place, m in images
+    ]
     if len({item.path for item in items}) < len(items):
         raise UserError(f"{path} holds two files of the same class and name; repack it.")
     left = [name for name in names.values() if name not in to and not _is_litter(name)]
@@ -126,12 +131,16 @@ def items_in(path: Path, split: str) -> tuple[list[Item], str]:  # and what is l
     )
 
 
-def archives_in(root: Path) -> dict[str, Path]:  # by split; raises UserError
-    "The archives of splits that have no folder."
+def archives_in(root: Path, unpacked: bool = False) -> dict[str, Path]:  # by split; raises UserError
+    "The archives of splits that have no folder; with `unpacked`, of those that have one."
     entries = [path for path in root.iterdir() if not path.name.startswith(".")]
     folders = splits_among([path.name for path in entries if path.is_dir()], root)
     packed = {path.stem: path for path in entries if path.suffix.lower() == ".zip" and path.is_file()}
-    return {split: packed[name] for split, name in splits_among(packed, root).items() if split not in folders}
+    names = splits_among(packed, root)
+    there = names.keys() | folders.keys()
+    if "train" not in there or not there & {"val", "test"}:  # the original study's names are the last resort
+        names |= {split: name for split, name in ORIGINAL_ARCHIVES.items() if split not in there and name in packed}
+    return {split: packed[name] for split, name in names.items() if (split in folders) == unpacked}
 
 # %% ../../nbs/data/14_archives.ipynb #dc4c571d
 _own = threading.local()  # an open archive for each thread and process: they read at the same time
@@ -146,6 +155,16 @@ def opened_archive(path: str) -> zipfile.ZipFile:
 def content_of(item: Item) -> bytes:  # raises OSError, zipfile.BadZipFile, zlib.error
     "A file's bytes, wherever it lies; of an archive's members the checksum is compared."
     return opened_archive(item.source).read(item.member) if item.member else Path(item.source).read_bytes()
+
+# %% ../../nbs/data/14_archives.ipynb #b36410c8
+def read_member(archive: BinaryIO, item: Item) -> bytes:  # raises as `content_of`
+    "A member's bytes, from its place in the open archive."
+    archive.seek(item.offset)
+    method, name, extra = struct.unpack("<8xH16xHH", archive.read(30).ljust(30))
+    data = archive.read(name + extra + item.packed)[name + extra :]
+    if method == zipfile.ZIP_DEFLATED:
+        data = zlib.decompressobj(-zlib.MAX_WBITS).decompress(data, item.bytes + 1)
+    return data if zlib.crc32(data) == item.crc else content_of(item)  # zipfile has the other methods, and the errors
 
 # %% ../../nbs/data/14_archives.ipynb #2d55b2d2
 def _look(_: str, items: list[Item]) -> list[Look]:

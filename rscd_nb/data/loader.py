@@ -32,6 +32,7 @@ from ..config import Config
 from ..core import UserError, cores, obey_parent, patiently
 from .dataset import Paths, Split
 from .images import DAMAGED, look_into
+from .preload import known_intact
 from .readers import FileBatch, ReaderPool, ReadRequest, mapped_batch, plain_webp
 from .windows import ACROSS, DOWN, Cropping, centre_window, random_window
 from ..torch_patches import module_replaced
@@ -352,7 +353,7 @@ def dali_pipeline(size: int, batch_size: int, threads: int, device: torch.device
             images = fn.crop_mirror_normalize(images, mirror=flip, mean=mean, std=std, dtype=types.FLOAT, output_layout="HWC")
         pipe.set_outputs(images)
     pipe.build()
-    pipe.recent = deque(maxlen=depth + 1)  # DALI does not copy files; as the last attribute, they outlive its threads
+    pipe.recent = deque(maxlen=depth + 1)  # DALI does not copy files, so they must live until they are decoded
     return pipe
 
 # %% ../../nbs/data/14_loader.ipynb #b0d34cc9
@@ -570,8 +571,8 @@ def _threads(cfg: Config, device: torch.device) -> int:
     return max(cfg.data.decode_threads, min(int(of_node), cores()) // int(os.environ.get("LOCAL_WORLD_SIZE", 1)) - 1)
 
 # %% ../../nbs/data/14_loader.ipynb #245e5036
-def _none_yet(split: Split) -> Tensor:
-    return torch.zeros(len(split), dtype=torch.uint8).share_memory_()
+def _checked(split: Split) -> Tensor:
+    return torch.from_numpy(known_intact(split)).byte().share_memory_()
 
 
 def train_loader(
@@ -588,7 +589,7 @@ def train_loader(
     steps = steps_per_epoch(len(split), t.batch_size, 1 if own else world_size)
     own = own or t.batch_size // world_size
     pools = (np.arange(len(split)),) if reshuffles(cfg) else tuple(shards.values())
-    images = RoadImages(split, t.crop, t.val_resize, t.min_scale, t.seed, cfg.data.on_bad_image == "skip", pools, _none_yet(split), upright)
+    images = RoadImages(split, t.crop, t.val_resize, t.min_scale, t.seed, cfg.data.on_bad_image == "skip", pools, _checked(split), upright)
 
     def order(epoch):
         each = [epoch_order(shard, steps * own, t.seed, epoch, rank).reshape(steps, own) for rank, shard in shards.items()]
@@ -610,5 +611,5 @@ def eval_loader(
     upright: bool = True,  # turn photographs as their cameras noted
 ) -> Loader:
     "Centre crops of the given images, in order."
-    images = RoadImages(split, cfg.train.val_crop, cfg.train.val_resize, skip=cfg.data.on_bad_image == "skip", whole=_none_yet(split), upright=upright)
+    images = RoadImages(split, cfg.train.val_crop, cfg.train.val_resize, skip=cfg.data.on_bad_image == "skip", whole=_checked(split), upright=upright)
     return loader_class(cfg.data.loader)(images, lambda epoch: positions, batch_size, device, cfg.data.decode_threads)

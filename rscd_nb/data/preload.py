@@ -10,27 +10,43 @@ import hashlib
 import json
 import os
 import shutil
-import zipfile
-import zlib
 from collections.abc import Callable
-from importlib import import_module
+from contextlib import suppress
 from pathlib import Path
 from shlex import quote
+from typing import NamedTuple
 
+import numpy as np
+import pyarrow as pa
 import pyarrow.compute as pc
 from loguru import logger
 
-from ..core import Lock, UserError, own_folder, patiently, read_json, stop_if_asked
-from .archives import Item, archives_in, items_in, opened_archive
-from .dataset import FORMERLY, NOW, SPLITS, check_bad, data_set_of, facts_of, for_all_files, manifest, no_such_split, splits_among, user_number
+from ..core import Lock, UserError, own_folder, read_json
+from .archives import Item, archives_in, items_in
+from .copying import Wanted, copy_files
+from .dataset import FORMERLY, NOW, SPLITS, Paths, Split, check_bad, data_set_of, facts_of, manifest, no_such_split, splits_among, user_number, write_manifest
+from .images import Look
+from .leases import lease, node_name, other_holders
 
 # %% ../../nbs/data/15_preload.ipynb #56375488
-def _source(root: Path, skip: bool) -> tuple[str, list[Item], list[str]]:  # digest, files, and what is left behind, in words; raises UserError
+class _Source(NamedTuple):
+    digest: str
+    items: list[Item]  # to copy
+    notes: list[str]  # what is left behind, in words
+    table: pa.Table | None  # the manifest of its folders
+    linked: str | None  # the folder that is not copied
+
+
+def _source(root: Path, skip: bool, test: bool) -> _Source:  # raises UserError
     "Content of a data folder, or of its archives."
     if not root.is_dir():
         raise UserError(f"there is no data folder {root}; name the folder that holds train/ and val/, or train.zip and val.zip.")
     archives, folders = archives_in(root), splits_among([path.name for path in root.iterdir() if path.is_dir()], root)
     items, notes, digest = [], [], hashlib.sha256()
+    table = linked = None
+    if not test and ("val" in folders or "val" in archives):
+        linked = folders.get("test")
+        archives.pop("test", None)
     for split, path in archives.items():
         more, note = items_in(path, split)
         items, notes = items + more, notes + [note] * bool(note)
@@ -46,92 +62,88 @@ def _source(root: Path, skip: bool) -> tuple[str, list[Item], list[str]]:  # dig
             table = table.filter((pc.field("problem") == "") | (pc.field("split") == SPLITS.index("test")))
         lost = {p for p, problem in zip(table["path"].to_pylist(), table["problem"].to_pylist()) if problem and not _is_readable(root / p)}
         notes += [f"{len(lost)} of {root} cannot be copied and {'is' if len(lost) == 1 else 'are'} skipped: {', '.join(sorted(lost)[:3])}{', ...' * (len(lost) > 3)}"] if lost else []
-        items += [Item(p, b, None, str(root / p)) for p, b in zip(table["path"].to_pylist(), table["bytes"].to_pylist()) if p not in lost]
+        items += [Item(p, b, None, f"{root}/{p}") for p, b in zip(table["path"].to_pylist(), table["bytes"].to_pylist()) if p not in lost and p.partition("/")[0] != linked]
         now, former = (facts_of(table)[key] for key in ("digest", "former"))
         digest.update((now if former == now else f"{now} {former} {len(table)}").encode())
     there = splits_among({i.path.partition("/")[0] for i in items}, root)
     for wanted in (SPLITS[:1], SPLITS[1:]):
         if not there.keys() & set(wanted):
             raise no_such_split(root, wanted[0])
-    return digest.hexdigest()[:12], items, notes
+    return _Source(digest.hexdigest()[:12], items, notes, table, linked)
+
+# %% ../../nbs/data/15_preload.ipynb #3ce4593d
+def _wanted(root: Path, source: _Source) -> list[Wanted]:
+    "The files to copy, each with its member in an archive beside its folder."
+    members, homes = {}, splits_among({item.path.partition("/")[0] for item in source.items}, root)
+    for split, path in archives_in(root, unpacked=True).items():
+        if split in homes:
+            with suppress(UserError):  # the folder has everything
+                members |= {f"{homes[split]}/{item.path.partition('/')[2]}": item for item in items_in(path, split)[0]}
+    prints = dict(zip(source.table["path"].to_pylist(), source.table["print"].to_pylist())) if members else {}
+    return [Wanted(item, members.get(item.path), prints.get(item.path, 0)) for item in source.items]
 
 # %% ../../nbs/data/15_preload.ipynb #c0338119
 def _is_readable(path: Path) -> bool:
     return path.is_file() and os.access(path, os.R_OK)
 
 
-def _crc(path: Path) -> int:
-    with open(path, "rb") as file:
-        value = 0
-        while block := file.read(1 << 20):
-            value = zlib.crc32(block, value)
-    return value
+def _tidy(folder: Path, items: list[Item]) -> set[str]:  # paths of the files that stay
+    "Remove what does not belong in an earlier attempt's copy."
+    wanted, there = {item.path for item in items}, set()
+    for link in filter(Path.is_symlink, list(folder.iterdir())):
+        link.unlink()
+    for home, _, names in os.walk(folder):
+        inside = os.path.relpath(home, folder)
+        there.update(f"{inside}/{name}" for name in names)
+    for path in there - wanted:
+        (folder / path).unlink()
+    return there & wanted
 
 
-def _there(item: Item, folder: Path) -> bool:
-    "True if an earlier attempt has copied this file."
-    path = folder / item.path
-    try:
-        return path.stat().st_size == item.bytes and (item.crc is None or _crc(path) == item.crc)
-    except OSError:
-        return False
+def _link(root: Path, source: _Source, folder: Path) -> dict[str, Look]:
+    "Link the unused split, and return what the source's manifest knows of its ordinary images."
+    shutil.rmtree(folder / source.linked, ignore_errors=True)
+    (folder / source.linked).symlink_to((root / source.linked).absolute())
+    rows = source.table.filter(pc.starts_with(source.table["path"], f"{source.linked}/")).to_pylist()
+    return {r["path"]: Look(r["bytes"], r["width"], r["height"], r["print"]) for r in rows if not (r["problem"] or r["note"])}
 
 # %% ../../nbs/data/15_preload.ipynb #5743e244
-def _write(item: Item, path: Path) -> None:
-    if item.member is None:
-        shutil.copyfile(item.source, path)
-    else:
-        with opened_archive(item.source).open(item.member) as packed, open(path, "wb") as out:  # compares the CRC at the end
-            shutil.copyfileobj(packed, out, 1 << 20)
-
-
-def _bring(item: Item, folder: Path) -> int:  # bytes; raises UserError
-    "Copy or unpack a file: complete, or not at all."
-    if _there(item, folder):
-        return item.bytes
-    path = folder / item.path
-    temporary = path.with_name(f".{path.name}.part")
-    try:
-        patiently(_write, item, temporary)
-    except (zipfile.BadZipFile, zlib.error, OSError, NotImplementedError) as e:
-        raise UserError(f"cannot copy {item.member or item.source}{f' of {item.source}' if item.member else ''} to {folder.parent}: {e}.") from None
-    if temporary.stat().st_size != item.bytes:
-        raise UserError(f"{item.source} has changed since its folder was scanned; run rscd data check on that data folder to rescan it, then start again.")
-    os.replace(temporary, path)
-    return item.bytes
-
-# %% ../../nbs/data/15_preload.ipynb #47ee27c1
-def _bring_some(folder: str, items: list[Item]) -> list[int]:
-    sizes = []
-    for item in items:
-        stop_if_asked(f"while images were copied to {os.path.dirname(folder)}; the same command resumes the copy")
-        sizes.append(_bring(item, Path(folder)))
-    return sizes
-
-
-def _bring_all(items: list[Item], folder: Path) -> None:
-    for home in {os.path.dirname(item.path) for item in items}:
-        (folder / home).mkdir(parents=True, exist_ok=True)
-    packed = any(item.member for item in items)  # a process reads an archive's directory, half a gigabyte for a million files
-    for_all_files(import_module("rscd_nb.data.preload")._bring_some, folder, items, f"copying to {folder.parent}", most=4 if packed else 32)
-
-# %% ../../nbs/data/15_preload.ipynb #b46cb6c3
 _MARK = ".rscd-preload.json"  # in a complete copy
 _BLOCK = 4096  # bytes that a disk gives to a file at a time
 
 
-def _complete(folder: Path, items: list[Item]) -> str:  # the copy's digest; raises UserError
-    "Look at every file of the copy from outside, and remember it for the training run."
-    wanted = {item.path: item.bytes for item in items}
-    for path in [p for p in folder.rglob("*") if not p.is_dir() and p.relative_to(folder).as_posix() not in wanted]:
-        path.unlink()  # left by an earlier attempt
-    table = manifest(folder, fresh=True)
-    have = dict(zip(table["path"].to_pylist(), table["bytes"].to_pylist()))
-    have |= {path: (folder / path).stat().st_size for path in wanted.keys() - have.keys() if (folder / path).is_file()}  # such as a HEIC beside its JPEG
-    if wrong := [path for path in {**wanted, **have} if have.get(path) != wanted.get(path)]:
-        shutil.rmtree(folder)
-        raise UserError(f"the copy of {wrong[0]} in {folder.parent} differs from its source; it was removed, start again.")
-    return facts_of(table)["digest"]
+def _make(root: Path, source: _Source, target: Path, say: Callable) -> None:  # raises UserError, OSError
+    "Make or complete a copy, with the manifest that the training run reads."
+    partial = target.with_name(f".{target.name}.partial")
+    if target.exists():
+        os.replace(target, partial)
+    partial.mkdir(exist_ok=True)
+    there = _tidy(partial, source.items)
+    missing = sum(-(-i.bytes // _BLOCK) * _BLOCK for i in source.items if i.path not in there)
+    if missing > (free := shutil.disk_usage(partial).free):
+        raise UserError(f"{target.parent} has {free / 1e9:.1f} GB free, {root} needs {missing / 1e9:.1f}; set data.preload to a larger disk, or leave it out to read {root} in place.")
+    kept = f"; {len(there)} are there already" if there else ""
+    for line in (*source.notes, f"copying {len(source.items) - len(there)} files ({missing / 1e9:.2f} GB) from {root} to {target}{kept}"):
+        say(line)
+    found = copy_files(_wanted(root, source), partial, say)
+    if lost := found.keys() - _tidy(partial, source.items):
+        raise UserError(f"the copy of {min(lost)} in {target.parent} has disappeared; start again, or set data.preload to another folder.")
+    looks = {path: checked.look for path, checked in found.items()}
+    table = write_manifest(partial, looks | _link(root, source, partial) if source.linked else looks)
+    mark = {"source": str(root.absolute()), "files": len(found), "digest": source.digest, "copy": facts_of(table)["digest"]}
+    mark |= {"damaged": [path for path, checked in found.items() if checked.is_damaged], "linked": source.linked}
+    (partial / _MARK).write_text(json.dumps(mark))
+    os.replace(partial, target)
+
+# %% ../../nbs/data/15_preload.ipynb #47ee27c1
+def known_intact(split: Split) -> np.ndarray:  # (N,), bool
+    "The images that staging found undamaged: none, unless the split is in a copy."
+    if isinstance(paths := split.paths, Paths):
+        with suppress(OSError, ValueError, KeyError):  # older copies were not checked
+            mark = json.loads(Path(paths.root, _MARK).read_text())
+            damaged = pc.is_in(paths.relative, pa.array(mark["damaged"], pa.string()))
+            return ~pc.or_(damaged, pc.starts_with(paths.relative, f"{mark['linked'] or ''}/")).to_numpy(zero_copy_only=False)
+    return np.zeros(len(split), dtype=bool)
 
 # %% ../../nbs/data/15_preload.ipynb #42b5cbcf
 def _is_whole(target: Path) -> bool:
@@ -160,42 +172,37 @@ def preload(
     local: str | Path,  # folder on the node's own disk; the copy goes to rscd-nb-<user's number> in it
     skip: bool = False,  # leave behind what cannot be copied, such as a link to nothing
     say: Callable = logger.info,  # called with a line of progress
+    test: bool = True,  # False: leave a test split behind, unless it is the one that is scored
 ) -> Path:  # the complete copy, or `root` where it would be in memory unasked; raises UserError
     "Have a complete, checked copy of the data on this node, in a folder of this user's: `/tmp` is everybody's. It stays there for the next run."
     unasked = str(local) == os.environ.get("TMPDIR") and in_memory(Path(local))
     root, local = Path(root), Path(local) / f"rscd-nb-{user_number()}"
-    this = [str(root.absolute()), str(local), skip]
+    this = [str(root.absolute()), str(local), skip, test]
     if "RANK" in os.environ and (handed := os.environ.get("RSCD_COPY")):  # the launcher has made it a moment ago: its workers need not list the source again
         *theirs, copy = json.loads(handed)
         if theirs == this and _is_whole(Path(copy)):
             return Path(copy)
-    digest, items, notes = _source(root, skip)
+    source = _source(root, skip, test)
+    digest, items = source.digest, source.items
     if unasked and items[0].member is None:
         if "RANK" not in os.environ:  # the launcher has said it
             say(f"$TMPDIR is in memory on this node, where a copy would count against the job's memory: {root} is read in place; to have it copied there, name the folder: --set data.preload={quote(f'{local.parent}/images')}")
         return root
     target = local / f"{root.absolute().name}-{digest}"
-    partial = target.with_name(f".{target.name}.partial")
+    leases, node = local / f".{target.name}.leases", node_name()
     try:
         own_folder(local)
         with Lock(local / f".{target.name}.lock"):
             os.environ["RSCD_COPY"] = json.dumps([*this, str(target)])
+            if "SLURM_JOB_ID" in os.environ and (others := other_holders(leases, node)):
+                say(f"{node} shares {local.parent} with {others[0]}, so they use one copy, over the network; if nodes have their own disks, name a folder there with --set data.preload=FOLDER")
             if _is_whole(target):
                 if items[0].member is None:  # a folder's time, unlike an archive's, stays when a file in it is overwritten
                     say(f"reading the copy of {root} in {target}; if images were replaced under the same names, first run: rscd data check {quote(str(root))}")
                 return target
-            if target.exists():
-                os.replace(target, partial)
-            partial.mkdir(exist_ok=True)
-            missing = sum(-(-i.bytes // _BLOCK) * _BLOCK for i in items if not (partial / i.path).is_file())
-            if missing > (free := shutil.disk_usage(partial).free):
-                raise UserError(f"{local} has {free / 1e9:.1f} GB free, {root} needs {missing / 1e9:.1f}; set data.preload to a larger disk, or leave it out to read {root} in place.")
-            for line in (*notes, f"copying {len(items)} files ({missing / 1e9:.2f} GB) from {root} to {target}"):
-                say(line)
-            _bring_all(items, partial)
-            copy = _complete(partial, items)
-            (partial / _MARK).write_text(json.dumps({"source": str(root.absolute()), "files": len(items), "digest": digest, "copy": copy}))
-            os.replace(partial, target)
+            with lease(leases, node):
+                if not _is_whole(target):  # another node may have made it meanwhile
+                    _make(root, source, target, say)
     except OSError as e:
         raise UserError(f"cannot write {local}: {e.strerror}; set data.preload to a folder that can be written.") from None
     return target

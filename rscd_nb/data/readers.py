@@ -130,8 +130,8 @@ def _start_reader(stream: socket.socket) -> subprocess.Popen:
     command = [sys.executable, "-P", "-c", "from rscd_nb.data.readers import serve; serve()"]
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(map(str, sys.path)), "OPENBLAS_NUM_THREADS": "1"}
     before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGHUP})
-    try:
-        return subprocess.Popen(command, stdin=stream, stdout=subprocess.DEVNULL, env=environment)  # inherits the mask
+    try:  # the process inherits the mask
+        return subprocess.Popen(command, stdin=stream.fileno(), stdout=subprocess.DEVNULL, env=environment)
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
 

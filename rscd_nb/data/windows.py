@@ -34,7 +34,7 @@ def random_window(
     min_scale: float,  # smallest share of the area
     rng: np.random.Generator,  # draws area, shape and place
 ) -> tuple[int, int, int, int]:  # top, left, height, width in the photograph's pixels
-    "A window of random area in [min_scale, 1] and aspect ratio in [3/4, 4/3] (Szegedy et al. 2015, arXiv 1409.4842)."
+    "A window of random area in [min_scale, 1] and aspect ratio in [3/4, 4/3]."
     scales = rng.uniform(min_scale, 1, size=10).tolist()
     ratios = np.exp(rng.uniform(*_LOG_RATIOS, size=10)).tolist()
     for scale, ratio in zip(scales, ratios):

@@ -144,6 +144,17 @@ class Plan:
     steps_per_epoch: int  # updates
 
 
+def _staged_data(cfg: Config, trained_on: str) -> RoadData:
+    "The data set, from a copy on this node if the configuration asks for one."
+    root, local, on_bad = cfg.data.root, cfg.data.local_folder, cfg.data.on_bad_image
+    if not local:
+        return read_dataset(root, on_bad, trained_on)
+    data = read_dataset(preload(root, local, skip=on_bad == "skip", test=False), on_bad, trained_on)
+    if trained_on not in ("", data.digest):  # the digest of an older run covers the test archive
+        data = read_dataset(preload(root, local, skip=on_bad == "skip"), on_bad, trained_on)
+    return data
+
+
 def plan(
     cfg: Config,  # the experiment
     processes: int,  # workers, unless they are simulated
@@ -159,9 +170,7 @@ def plan(
         )
     check_training(t, world_size, t.simulate or processes_per_node)
     loader_class(cfg.data.loader)
-    local = cfg.data.local_folder
-    root = preload(cfg.data.root, local, skip=cfg.data.on_bad_image == "skip") if local else cfg.data.root
-    data = read_dataset(root, cfg.data.on_bad_image, trained_on)
+    data = _staged_data(cfg, trained_on)
     shards = partition(data.train.labels, world_size, cfg.data)
     steps = steps_per_epoch(len(data.train), t.batch_size, 1 if allows_uneven_batches(t) else world_size)
     check_shapes(t, len(data.classes), t.batch_size // world_size // t.accumulate * t.accumulate)

@@ -35,3 +35,11 @@ def how_to_mend(
         again = "delete it and rerun the training command, which rebuilds it from the newest checkpoint"
         return f"{again}; or remove the run's folder"
     return "restore it, or remove the run's folder and train it again: it has no checkpoint to resume from"
+
+# %% ../../nbs/training/47_metrics.ipynb #89d60c3a
+def is_data_bound(
+    share: float,  # of the training time, spent waiting
+    seconds: float,  # the training time
+) -> bool:
+    "True if the loader limits a run's speed."
+    return share > 0.1 and share * seconds > 1

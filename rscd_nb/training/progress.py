@@ -21,6 +21,12 @@ class Progress:
     images: int = 0  # seen by all workers in those batches
     seconds: float = 0.0  # the slowest worker's for those batches
     train_seconds: float = 0.0  # for the finished epochs
+    data_seconds: float = 0.0  # spent waiting for data in all epochs, by the worker that waited longest
+
+    @property
+    def data_wait_share(self) -> float:
+        "The fraction of the training time spent waiting for data."
+        return self.data_seconds and self.data_seconds / max(self.train_seconds + self.seconds, self.data_seconds)
 
     def finish_epoch(self) -> None:
         "Count the current epoch as finished, and reset its sums."

@@ -62,6 +62,16 @@ def log_plan(cfg: Config, checked: Plan, world: World) -> None:
     mixture = shares(checked.data.train.labels, checked.shards, len(checked.data.classes))
     logger.debug(f"largest class fraction in this worker's shard: {mixture[:, world.rank].max():.2f}")
 
+# %% ../../nbs/training/run_summary.ipynb #dc4477b8
+def data_wait_warning(cfg: Config, share: float, threads: int) -> str:
+    "The warning of a run whose loader, with so many threads, is too slow."
+    remedy = f"set data.decode_threads={2 * threads}, with a CPU for each thread"
+    if cfg.train.padding:  # the images are decoded already
+        remedy = "train.padding builds batches between steps, and train.padding=0 in the background"
+    elif not cfg.data.preload:
+        remedy += ", or data.preload to a local disk if the images are on a network"
+    return f"{100 * share:.0f} % of the training time is spent waiting for data, so it measures the loader; {remedy}"
+
 # %% ../../nbs/training/run_summary.ipynb #f0111887
 _FINAL = ("top1", "top5", "val_loss", "train_loss", "consensus")
 
@@ -76,6 +86,7 @@ def make_record(
     took_part: list[dict],  # the machines from each step on, see `with_change`
     total_seconds: float,  # of this attempt, start-up and validation included
     run_id: str,  # the folder's name
+    data_wait_share: float,  # of the training time
 ) -> dict:
     "All that a table needs to know of a finished run."
     recipe = {"recipe": number} if (number := recipe_of(cfg.data.root)) else {}  # of generated images
@@ -112,7 +123,11 @@ def make_record(
         "confusion": final["confusion"],  # [true class][predicted class], images
         "bytes_sent": final["bytes_sent"],  # by worker 0, to agree on a model
         "bad_images": {"left_out": list(plan.data.left_out), "met": bad},
-        "times": {"train_seconds": final["train_seconds"], "total_seconds": total_seconds},
+        "times": {
+            "train_seconds": final["train_seconds"],
+            "total_seconds": total_seconds,
+            "data_wait_share": data_wait_share,
+        },
         "images_per_s": None if cfg.train.simulate else float(np.median([e["images_per_s"] for e in history])),
         **facts,
     }

@@ -20,6 +20,7 @@ from ..core import UserError
 from ..distributed.devices import synchronize
 from ..distributed.process_group import raise_on_all_ranks
 from .agreement import Trouble
+from .data_wait import DataWait
 from .pauses import Stopwatch
 from .progress import Progress
 from .track import Tracker, check_numbers
@@ -39,6 +40,7 @@ class StepLog:
 
     def __init__(self, parallel: Parallel, track: Tracker, progress: Progress) -> None:
         self.parallel, self.track, self.progress = parallel, track, progress
+        self.data_wait = DataWait(parallel.world.device)
         self._start()
 
     def _start(self) -> None:
@@ -89,6 +91,9 @@ class StepLog:
         synchronize(device)
         self.progress.loss = self.total.item()
         self.progress.seconds += self.watch.slowest(device)
+        waited = torch.tensor(self.data_wait.take(), dtype=torch.float64, device=device)
+        dist.all_reduce(waited, dist.ReduceOp.MAX)
+        self.progress.data_seconds += waited.item()
 
     @contextmanager
     def paused(self) -> Generator[None]:

@@ -50,7 +50,7 @@ def train_epoch(
     trainer.set_train_mode()
     log = StepLog(parallel, trainer.run.track, progress)
 
-    for images, labels in trainer.loaders.train.epoch(progress.epochs, first=progress.batches):
+    for images, labels in log.data_wait.timed(trainer.loaders.train.epoch(progress.epochs, first=progress.batches)):
         if checkpointer.should_stop():
             break
         if checkpointer.should_save():

@@ -8,6 +8,7 @@ __all__ = []
 # %% ../../nbs/training/trainer.ipynb #78984fdb
 from dataclasses import replace
 
+import torch
 import torch.distributed as dist
 from loguru import logger
 
@@ -21,11 +22,12 @@ from .checkpoint import drop_checkpoints, save_model
 from .division import images_of_workers, of_machines
 from .evaluation import evaluate
 from .loaders import Loaders, gather_bad_images, local_shards, make_loaders
+from .metrics import is_data_bound
 from .outliers import gather_outliers, traits_of
 from .progress import is_batchnorm_fixed
 from .resuming import TrainState, resume
 from .run import Run
-from .run_summary import log_result, make_record
+from .run_summary import data_wait_warning, log_result, make_record
 from .saving import Checkpointer
 from .track import Tracker
 
@@ -63,6 +65,12 @@ def _open_metrics(track: Tracker, step: int) -> list[dict]:
     return [{k: v for k, v in line.items() if k != "kind"} for line in lines[0]]
 
 
+def _tune_convolutions() -> None:
+    "Have cuDNN time its algorithms, since the shapes of a run are fixed, unless determinism is requested."
+    if not (torch.backends.cudnn.deterministic or torch.are_deterministic_algorithms_enabled()):
+        torch.backends.cudnn.benchmark = True
+
+
 def _log_epoch(line: dict) -> None:
     "Log the metrics of a validated epoch."
     text = "epoch {epoch}: train loss {train_loss:.3f}, val loss {val_loss:.3f}, top-1 {top1:.2f} %, top-5 {top5:.2f} %"
@@ -77,6 +85,8 @@ class Trainer:
         self.run, self.parallel, self.cfg = run, parallel, run.cfg.train
         self.state = resume(run.folder, parallel, run.plan.data)
         self.progress = self.state.progress
+        self._has_warned = False  # of a slow loader
+        _tune_convolutions()
         _balance(run, parallel, self.state)
         self.loaders = _attach_data(run, parallel, self.state)
         self.checkpointer = Checkpointer(run.folder, parallel, self.state)
@@ -122,6 +132,9 @@ class Trainer:
             if run.world.leads_folder:
                 save_model(run.folder, model, run.cfg, classes, self.state.upright, outliers)
         _log_epoch(line)
+        if seconds and not self._has_warned and is_data_bound(share := self.progress.data_wait_share, seconds):
+            self._has_warned = True
+            logger.warning(data_wait_warning(run.cfg, share, self.loaders.train.threads))
 
     def finish(self) -> dict:
         "Wait for pending messages, then write and return the record."
@@ -132,7 +145,10 @@ class Trainer:
         bad = gather_bad_images(run.plan.data, self.loaders)
         parallel.close()
         took_part, seconds, name = self.state.took_part, run.watch.seconds(), run.folder.name
-        record = make_record(run.cfg, run.plan, parallel, run.provenance, self.history, bad, took_part, seconds, name)
+        waited = self.progress.data_wait_share
+        record = make_record(
+            run.cfg, run.plan, parallel, run.provenance, self.history, bad, took_part, seconds, name, waited
+        )
         with raise_on_all_ranks():  # no worker reports success before the record is there
             run.track.record(record)
         log_result(record, run.duplicates)
