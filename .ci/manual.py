@@ -282,6 +282,21 @@ def loaders() -> str:
     return table(("loader", "images per second"), [(name, f"{median(speeds[key]):.0f}") for key, name in shown.items()])
 
 
+def reshuffle() -> str:
+    """What reshuffled shards change in gossip's accuracy."""
+    from rscd_nb.analysis.runs import load_runs
+    from rscd_nb.analysis.statistics import interval, paired_differences
+    from rscd_nb.analysis.words import with_margin
+
+    runs = load_runs(ROOT / "reports/records")
+    anew = [run for run in runs if run.record["arm"] == "gossip_reshuffled"]
+    alike = [(run.setting, run.rule | {"reshuffle": False}) for run in anew]
+    fixed = [run for run in runs if (run.setting, run.rule) in alike]
+    top1 = [{run.seed: run.top1 for run in group} for group in (fixed, anew)]
+    row = [with_margin(*interval(by_seed.values()), 1) for by_seed in (*top1, paired_differences(*top1))]
+    return table(("fixed shards", "reshuffled", "paired difference", "seeds"), [(*row, str(len(anew)))])
+
+
 def network_command(record: dict[str, Any]) -> str:
     """The command of a network bench that belongs to no question of the study."""
     speeds = dict.fromkeys(rate_name(row["mbit"] or float("inf")) for row in record["rows"])
@@ -330,6 +345,7 @@ PARTS: dict[str, Callable[[], str]] = {
     "in script": in_script,
     "between machines": between_machines,
     "loaders": loaders,
+    "reshuffle": reshuffle,
     "benches": benches,
 }
 PART = re.compile(r"(<!-- generated: ([\w ]+) -->\n).*?(<!-- end -->)", re.S)
