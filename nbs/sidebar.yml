@@ -95,6 +95,7 @@ website:
           - distributed/replicas.ipynb
           - distributed/collectives.ipynb
           - distributed/hierarchical.ipynb
+          - distributed/gradient_ranges.ipynb
           - distributed/process_group.ipynb
           - distributed/devices.ipynb
           - distributed/loop_monitor.ipynb

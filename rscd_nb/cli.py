@@ -270,7 +270,7 @@ def run_command(
     topology: Annotated[Optional[str], typer.Option(metavar="NAME", help="Gossip topology, e.g. ring (default: chosen by world size).")] = None,
     order: Annotated[Optional[str], typer.Option(help="Mix before the next forward pass (atc) or update (awc).")] = None,
     sync_every: Annotated[Optional[int], typer.Option(metavar="N", help="Steps between exchanges of each parameter.", min=1)] = None,
-    rounds_per_step: Annotated[Optional[int], typer.Option(metavar="N", help="Gossip rounds per step (default: half of log2 of the replicas, rounded up).", min=1)] = None,
+    rounds_per_step: Annotated[Optional[int], typer.Option(metavar="N", help="Gossip rounds per step (default: 1; for more than four replicas, try half of their log2).", min=1)] = None,
     uncorrected: Annotated[bool, typer.Option("--uncorrected", help="Never fall back to gradient averaging, and do not rescale Adam's second moment.")] = False,
     timeout: Annotated[Optional[float], typer.Option(metavar="SECONDS", help="Timeout for an unresponsive worker (default: 600).", min=1)] = None,
     machines: Annotated[Optional[str], typer.Option(metavar="N", help="Number of machines, or an elastic range (1:4). Run the same command on each.")] = None,

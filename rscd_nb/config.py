@@ -124,7 +124,7 @@ class TrainConfig(_Frozen):
     wire_rank: int = Field(2, ge=1, description="Rank of lowrank compression.")
     sync_every: int = Field(1, ge=1, description="Steps between exchanges; above 1, allreduce is local SGD.")
     order: Literal["awc", "atc"] = Field("awc", description="gossip: awc (adapt while communicating) overlaps an exchange with a whole step; atc (adapt then combine) completes it before its layers' next forward pass.")
-    rounds_per_step: int = Field(1, ge=1, description="gossip with order=atc: consecutive gossip rounds per step, or auto: half of log2(replicas), rounded up, as in scripts. On one-peer-exp, log2(n) rounds average all n workers, up to rounding.")
+    rounds_per_step: int = Field(1, ge=1, description="gossip with order=atc: consecutive gossip rounds per step, or auto: half of log2(replicas), rounded up. On one-peer-exp, log2(n) rounds average all n workers, up to rounding.")
     outer_lr: float = Field(0.7, gt=0, description="diloco: outer learning rate.")
     outer_momentum: float = Field(0.9, ge=0, lt=1, description="diloco: outer Nesterov momentum.")
     fragments: int = Field(1, ge=1, description="diloco: model fragments, exchanged at even intervals over sync_every steps.")

@@ -23,6 +23,7 @@ from ..config import SHARED, TrainConfig
 from ..core import UserError
 from ..distributed.compression import BLOCK, WIRES, Quantized, Wire, in_memory_order, lay_out
 from ..distributed.devices import is_gpu
+from ..distributed.gradient_ranges import CALIBRATION_STEPS
 from ..distributed.hierarchical import HierarchicalAllReduce, register_hierarchical, round_with_feedback
 from ..distributed.methods import HIERARCHICAL_BUCKET_MB, register_powersgd
 from ..distributed.methods import powersgd_bytes as powersgd_bytes
@@ -59,7 +60,9 @@ def allreduce_bytes(
             return ring_factor(workers) * parallel.steps * whole
         workers = machines
     if cfg.wire in ROUNDED:
-        return ring_factor(workers) * after * rounded_bytes(shapes, cast(type[Quantized], WIRES[cfg.wire]).bits)
+        rounded = rounded_bytes(shapes, cast(type[Quantized], WIRES[cfg.wire]).bits)
+        in_bf16 = 0 if cfg.wire == "int2" else min(after, CALIBRATION_STEPS)
+        return ring_factor(workers) * ((after - in_bf16) * rounded + in_bf16 * whole / 2)
     message = {"fp32": whole, "bf16": whole / 2}.get(cfg.wire) or powersgd_bytes(shapes, cfg.wire_rank)
     return ring_factor(workers) * (full * whole + after * message)
 

@@ -18,6 +18,7 @@ from torch.optim import Optimizer
 
 from ..config import SHARED, TrainConfig
 from ..distributed.compression import find_wire, group_seed, in_memory_order, lay_out
+from ..distributed.gradient_ranges import GradientRanges
 from ..distributed.topology import Topology
 from ..models.optim import SharedAdam, make_optimizer, make_scheduler, no_decay
 
@@ -196,6 +197,33 @@ class RoundedAverage:
         self.errors[sender, k] = error - sent
         return sent
 
+# %% ../../nbs/algorithms/reference.ipynb #ef092c0f
+class _RangedAverage(RoundedAverage):
+    def __init__(self, cfg: TrainConfig, rounds_sum: bool) -> None:
+        super().__init__(cfg, rounds_sum)
+        self.ranges: dict[int, GradientRanges] = {}  # of each tensor
+
+    def __call__(self, workers: list[list[Tensor]]) -> None:
+        for k, same in enumerate(zip(*workers)):
+            n, size = same[0].numel(), lay_out(same[:1])[1]
+            ranges = self.ranges.setdefault(k, GradientRanges(self.cfg.wire, same[:1], same[0].device))
+            padded = [nn.functional.pad(in_memory_order(t), (0, size - n)).clone() for t in same]
+            total = reduce(torch.add, [self._send(rank, k, values) for rank, values in enumerate(padded)])
+            total = self._send(len(same), k, total, is_normalized=True) if self.rounds_sum else total
+            mean = ranges.restore(slice(None), total)[:n] * (1 / len(same))
+            ranges.end_pass()
+            for t in same:
+                in_memory_order(t).copy_(mean)
+
+    def _send(self, sender: int, k: int, values: Tensor, is_normalized: bool = False) -> Tensor:
+        if self.ranges[k].is_calibrating:
+            return values.bfloat16().float()
+        error = self.errors.setdefault((sender, k), torch.zeros_like(values))
+        with self.ranges[k].normalized(slice(None), error, None if is_normalized else values):
+            sent = self._round(sender, k, values, values)
+            self.errors[sender, k] = error.copy_(self.errors[sender, k])
+        return sent
+
 # %% ../../nbs/algorithms/reference.ipynb #3a257ecc
 def allreduce(
     workers: list[nn.Module],  # with the same weights; trained in place
@@ -207,7 +235,8 @@ def allreduce(
     "Train virtual workers as `AllReduce` would."
     refuse(cfg, wire=("fp32", "int8", "int4", "int2"), rounds_per_step=(1,))
     is_exact = cfg.wire == "fp32" or len(workers) == 1  # a single worker sends nothing
-    mean = average if is_exact else RoundedAverage(cfg, rounds_sum=len(workers) > 2)
+    rounded = RoundedAverage if cfg.wire == "int2" else _RangedAverage
+    mean = average if is_exact else rounded(cfg, rounds_sum=len(workers) > 2)
     update = Update(workers, cfg, steps_per_epoch, len(workers) if cfg.sync_every > 1 else 1)
     sync_steps = round(cfg.sync_epochs * steps_per_epoch)
     for t in range(steps):

@@ -27,6 +27,7 @@ from ..core import UserError, cores
 from ..distributed.data_parallel import GossipDataParallel
 from ..distributed.devices import is_gpu, record_event
 from ..distributed.methods import parallelize
+from ..distributed.options import rounds_for
 from ..distributed.process_group import World
 from ..models.model import make_model
 from ..training.train import check_shapes, check_training
@@ -101,6 +102,8 @@ class InScript(Alone):
             rounds_per_step=None if cfg.rounds_per_step == "auto" else cfg.rounds_per_step,
         )
         self._forward, self.topology = self._wrapped, self._wrapped.topology
+        if cfg.rounds_per_step == "auto" and cfg.order == "atc":
+            self._wrapped.rounds_per_step = rounds_for(self.topology)
 
     @property
     def bytes_sent(self) -> int:

@@ -28,7 +28,7 @@ from .ddp_interface import DDPInterface, take_attributes, torchs_own
 from .devices import is_gpu, synchronize
 from .engine import GossipEngine
 from .loop_monitor import LoopMonitor, WithoutBatches
-from .options import GossipOptions, check_ddp_arguments, check_module, rounds_for
+from .options import GossipOptions, check_ddp_arguments, check_module
 from .options import default_topology as default_topology
 from .process_group import keep_freed_memory
 from .replicas import shared_buffers, shared_parameters
@@ -74,7 +74,7 @@ class GossipDataParallel(DDPInterface):
     rounds_per_step, between, correct_noise = _option("rounds_per_step"), _option("between"), _option("correct_noise")
     engine_class = GossipEngine
     outer_options: dict[str, Any] = {}  # of DiLoCo
-    _unset: frozenset[str] = frozenset()  # options that the topology decides, or a saved state
+    _unset: frozenset[str] = frozenset()  # options that a saved state decides
 
     def __init__(
         self,
@@ -93,7 +93,7 @@ class GossipDataParallel(DDPInterface):
         workers_per_node: int | None = None,  # of a machine; None: as torchrun says
         sync_every: int = 1,  # steps between two exchanges of a weight
         order: Literal["atc", "awc"] | None = None,  # mix before the forward pass, or the update; None: by `between`
-        rounds_per_step: int | None = None,  # gossip rounds; None: half of log2 of the replicas, rounded up
+        rounds_per_step: int | None = None,  # gossip rounds; None: one, or those of a loaded state
         between: Literal["workers", "machines"] = "workers",  # machines: the workers of each stay equal
         timeout: float = 600,  # seconds; a worker silent for so long is named by an error
         correct_noise: bool = True,  # Adam and clip_grad_norm_ take gradients for as long as their mean over workers
@@ -281,7 +281,6 @@ class GossipDataParallel(DDPInterface):
             check_module(module, self.device, self.process_group, self.device_ids)
             options.check()
             machines = self.engine.arrange(workers.places)
-            options.choose_rounds(self._unset, rounds_for(self.topology))
             alike = {"between": options.between} | vars(options)  # causes before what follows from them
             alike |= {"topology": self.topology.rounds, "workers_per_node": None}
             for name, p in weights.items():

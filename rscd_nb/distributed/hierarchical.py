@@ -21,6 +21,7 @@ from torch.profiler import record_function
 
 from .compression import BLOCK, WIRES, Quantized, Wire, WireSettings, in_memory_order, lay_out
 from .devices import SideStream, copy_each, is_gpu, new_future, pinned_like, record_event
+from .gradient_ranges import GradientRanges
 from .process_group import note_progress
 from .transport import Machine, backend_for
 from ..torch_patches import loss_scale, watch_scalers
@@ -70,6 +71,9 @@ class GradientFormat:
         "Whether quantized messages hold only finite values: an overflow shows in the scale of its block."
         scales = [m[len(m) - len(m) // self.length(BLOCK) * 2 :] for m in messages]
         return torch.cat(scales).view(torch.bfloat16).isfinite().all()
+
+
+_CALIBRATION = GradientFormat("bf16")  # of the gradients that set the ranges
 
 # %% ../../nbs/distributed/hierarchical.ipynb #a685ed5c
 class _Part(NamedTuple):
@@ -335,7 +339,8 @@ class HierarchicalAllReduce:
         segment: int | None = None,  # values in a segment; None: chosen by model size and backend
     ) -> None:
         params, ranks = list(params), dist.get_process_group_ranks(group)
-        self.group, self.form, self._scale = group, GradientFormat(compression), scale
+        self.group, self._scale = group, scale
+        self.form = self._usual_form = GradientFormat(compression)  # the first is that of the latest pass
         self.device = params[0].device if params else torch.device("cpu")
         firsts, me = (machine.firsts, machine.model_rank) if machine else (ranks, ranks.index(dist.get_rank()))
         is_nccl = backend_for(self.device, group) == "nccl"
@@ -350,7 +355,7 @@ class HierarchicalAllReduce:
         for k, one in enumerate(self._segments):
             for part in one.parts:
                 self._segments_of[part.param].append(k)
-        self._rounds = self.form.has_feedback and self._route.is_first and size > 0
+        self._ranges = GradientRanges(compression, self.params[::-1], self.device)
         self._errors = self._new_errors()
         self._stream = SideStream(self.device)
         self._gradients: dict[int, Tensor] = {}  # of this pass: flat, by index
@@ -365,13 +370,19 @@ class HierarchicalAllReduce:
         if self.form.has_feedback:
             watch_scalers()
 
+    @property
+    def _rounds(self) -> bool:
+        return self.form.has_feedback and self._route.is_first and bool(self._segments)
+
+    def _own_shard(self, segment: _Segment) -> slice:
+        "The part of a segment that this machine sums, in the layout."
+        shard = _shards(segment.size, len(self._route.firsts))[self._route.me]
+        return slice(segment.span.start + shard.start, segment.span.start + shard.stop)
+
     def _new_errors(self) -> _ErrorFeedback:
         if not self._rounds:
             return _ErrorFeedback([], [], self.device)
-        machines, shards = len(self._route.firsts), []
-        for segment in self._segments if machines > 2 else ():
-            shard = _shards(segment.size, machines)[self._route.me]
-            shards.append(slice(segment.span.start + shard.start, segment.span.start + shard.stop))
+        shards = list(map(self._own_shard, self._segments)) if len(self._route.firsts) > 2 else []
         return _ErrorFeedback(_spans(self.params), shards, self.device)
 
     def takes(self, param: Tensor) -> bool:
@@ -393,6 +404,7 @@ class HierarchicalAllReduce:
         if self._missing or self._started:  # an error has ended the previous one: complete its transfers
             self._gradients = {}
             self.finish()
+        self.form = _CALIBRATION if self._ranges.is_calibrating else self._usual_form
         self._missing = {k: len(segment.parts) for k, segment in enumerate(self._segments)}
         self._tag = _take_tags(self.group, 2 * len(self._segments))
         if not self._route.is_nccl:
@@ -433,7 +445,8 @@ class HierarchicalAllReduce:
         if self._kept is not None:
             segment.unpack(self._errors.own[segment.span], self._gradients)
         if route.is_first:
-            self._exchanges[k].send(values, self._errors.own[segment.span])
+            with self._ranges.normalized(segment.span, error := self._errors.own[segment.span], values):
+                self._exchanges[k].send(values, error)
         del self._missing[k], values
         self._started.append(k)
         if route.is_nccl:
@@ -458,7 +471,9 @@ class HierarchicalAllReduce:
 
     def _send_back(self, k: int) -> None:
         if self._route.is_first:
-            self._exchanges[k].send_back(self._errors.shards[k] if self._errors.shards else self._errors.of_shards)
+            error = self._errors.shards[k] if self._errors.shards else self._errors.of_shards
+            with self._ranges.normalized(self._own_shard(self._segments[k]), error):
+                self._exchanges[k].send_back(error)
 
     def _receive(self, k: int) -> None:
         "Wait for a segment, and decode it unless its gradients hold the earlier errors."
@@ -470,8 +485,8 @@ class HierarchicalAllReduce:
             self._decode(k)
 
     def _decode(self, k: int) -> None:
-        mean = self._exchanges.pop(k).decode().mul_(1 / dist.get_world_size(self.group))
-        self._segments[k].unpack(mean, self._gradients)
+        total = self._ranges.restore(self._segments[k].span, self._exchanges.pop(k).decode())
+        self._segments[k].unpack(total.mul_(1 / dist.get_world_size(self.group)), self._gradients)
         self._started.remove(k)
 
     def _undo_overflow(self) -> None:
@@ -503,15 +518,17 @@ class HierarchicalAllReduce:
             for k in list(self._started):
                 self._decode(k)
         self._stream.join()
+        self._ranges.end_pass()
         self._gradients, self._finite, self._kept, self._to_first = {}, [], None, None
 
     def state_dict(self) -> dict[str, Any]:
-        "This worker's error feedback."
-        return self._errors.state_dict()
+        "This worker's error feedback, and the ranges."
+        return self._errors.state_dict() | self._ranges.state_dict()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         "Resume from `state_dict`."
         self._errors.load_state_dict(state)
+        self._ranges.load_state_dict(state)
 
 # %% ../../nbs/distributed/hierarchical.ipynb #d645001c
 class _HookState:
@@ -580,9 +597,16 @@ class SimulatedHierarchy:
             _ErrorFeedback(spans if self.form.has_feedback else [], [], self._device) for _ in range(rounders)
         ]
         self._inside, self._total = (self._segment.pack({}, self._device) for _ in range(2))
-        self._message = self._total.new_empty(self.form.length(self._segment.size), dtype=self.form.dtype)
+        self._ranges = GradientRanges(compression, params[::-1], self._device)
         self._machine = self._worker = 0  # whose gradient comes next
         self._kept: list[Tensor] = []  # the errors before this step, if there is a loss scale
+
+    def _transmit(self, values: Tensor, error: Tensor) -> Tensor:
+        "Replace values by what their message decodes to."
+        form = _CALIBRATION if self._ranges.is_calibrating else self.form
+        message = form.encode(values, error, values.new_empty(form.length(len(values)), dtype=form.dtype))
+        form.add(values.zero_(), message)
+        return values
 
     def _copy_errors(self) -> list[Tensor]:
         "As real machines keep them in their gradients: without the padding, where only int2 has an error."
@@ -601,7 +625,8 @@ class SimulatedHierarchy:
         self._worker += 1
         if self._worker == self._sizes[self._machine]:
             error = self._errors[self._machine].own
-            self.form.add(self._total, self.form.encode(self._inside, error, self._message))
+            with self._ranges.normalized(self._segment.span, error, self._inside):
+                self._total += self._transmit(self._inside, error)
             self._inside.zero_()
             self._machine, self._worker = self._machine + 1, 0
 
@@ -610,8 +635,10 @@ class SimulatedHierarchy:
         "Write the mean of all workers into `gradients`."
         total = self._total
         if len(self._sizes) > 2:
-            self.form.encode(total, self._errors[-1].own, self._message)
-            self.form.add(total.zero_(), self._message)
+            with self._ranges.normalized(self._segment.span, self._errors[-1].own):
+                self._transmit(total, self._errors[-1].own)
+        self._ranges.restore(self._segment.span, total)
+        self._ranges.end_pass()
         if not total.isfinite().all():
             for k, errors in enumerate(self._errors):
                 errors.flat.copy_(self._kept[k]) if self._kept else errors.flat.zero_()
@@ -622,10 +649,12 @@ class SimulatedHierarchy:
     def state_dict(self) -> dict[str, Any]:
         "The error feedback of each machine, then that of the sum."
         states = [errors.state_dict() for errors in self._errors]
-        return {"errors": [state["errors"] for state in states], "feedback": states[0]["feedback"]}
+        errors = {"errors": [state["errors"] for state in states], "feedback": states[0]["feedback"]}
+        return errors | self._ranges.state_dict()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         "Resume from `state_dict`; older checkpoints have no error of the sum."
+        self._ranges.load_state_dict(state)
         saved = state.get("errors", [])
         for k, errors in enumerate(self._errors):
             errors.load_state_dict({**state, "errors": saved[k] if k < len(saved) else []})

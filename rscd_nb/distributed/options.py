@@ -106,7 +106,7 @@ class GossipOptions:
     def choose_rounds(
         self,
         unset: Collection[str],  # of "rounds_per_step" and "order", those that the user has left open
-        rounds: int,  # for the topology, or of a saved state
+        rounds: int,  # of a saved state
         order: str | None = None,  # of a saved state
     ) -> None:
         "Set what the user has left open, so that it fits what the user has given."

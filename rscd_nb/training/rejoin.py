@@ -59,6 +59,7 @@ _OF_PEERS = (
     "powersgd",
     "errors",
     "feedback",
+    "ranges",
     "machines",
     "rng",
 )  # keys of a state
