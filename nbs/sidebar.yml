@@ -84,6 +84,7 @@ website:
           - distributed/data_parallel.ipynb
           - distributed/local_replica.ipynb
           - distributed/bucket.ipynb
+          - distributed/schedule.ipynb
           - distributed/compression.ipynb
           - distributed/kernels.ipynb
           - distributed/transport.ipynb

@@ -204,10 +204,9 @@ class Gossip(Parallel):
         self._next = 0
         for bucket in self.buckets:
             bucket.scheduler.step()
-            bucket.missing = len(bucket.params)
+            bucket.missing, bucket.rounds_left = len(bucket.params), self.cfg.rounds_per_step - 1
         if self.world.mailbox is None:  # simulated workers take their rounds together
-            for _ in range(self.cfg.rounds_per_step - 1):
-                self.another_round()
+            self.engine.finish_rounds(self.buckets, self.another_round)
         if self.steps == self.cfg.full_sync_steps:
             self.begin_messages()
 

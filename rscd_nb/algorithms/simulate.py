@@ -198,11 +198,14 @@ class SimulatedGossip(_Replicas):
             _average([worker._gradients.of_all for worker in self.virtual])
         if together or self.cfg.precision == "fp16":
             self._finish_all()
-        for _ in range(self.cfg.rounds_per_step - 1):
-            for worker in self.virtual:
-                worker.finish_pending()
-            for worker in self.virtual:
-                cast(Gossip, worker).another_round()
+        workers = cast(list[Gossip], self.virtual)
+        workers[0].engine.finish_rounds([b for worker in workers for b in worker.buckets], self._another_round)
+
+    def _another_round(self) -> None:
+        "All workers mix, then all send."
+        self.finish_pending()
+        for worker in self.virtual:
+            cast(Gossip, worker).another_round()
 
     @property
     def bytes_sent(self) -> float:

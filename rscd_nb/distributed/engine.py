@@ -6,7 +6,7 @@
 __all__ = ['GossipPeer', 'GossipStepper', 'GossipEngine']
 
 # %% ../../nbs/distributed/engine.ipynb #bdeb6422
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
 
 import torch
@@ -26,7 +26,7 @@ class GossipPeer(LocalReplica):
         bucket: GossipBucket,  # any
     ) -> bool:
         "Tell whether a bucket is sent in this step."
-        return bucket.steps <= self.sync_steps or bucket.steps % self.options.sync_every == bucket.phase
+        return bucket.steps <= self.sync_steps or self.options.schedule.should_send(bucket.steps, bucket.phase)
 
     def send(
         self,
@@ -81,10 +81,11 @@ class GossipStepper(GossipPeer):
     def finish_rounds(
         self,
         buckets: Sequence[GossipBucket],  # any
+        another_round: Callable[[], None] | None = None,  # the caller's own, such as one for all simulated workers
     ) -> None:
         "Run the remaining rounds of the latest step. The last one stays pending."
         while unfinished := [bucket for bucket in buckets if bucket.rounds_left]:
-            self.another_round(unfinished)
+            another_round() if another_round else self.another_round(unfinished)
             for bucket in unfinished:
                 bucket.rounds_left -= 1
 

@@ -17,6 +17,7 @@ from .bucket import GossipBucket, fill_buckets
 from .compression import Wire, encode_change, in_chunks
 from .data_parallel import GossipDataParallel
 from .engine import GossipEngine
+from .schedule import outer_step
 
 # %% ../../nbs/distributed/local_sgd.ipynb #3a2162c6
 class DiLoCoEngine(GossipEngine):
@@ -48,14 +49,11 @@ class DiLoCoEngine(GossipEngine):
                 bucket.memory[name] = torch.zeros_like(bucket.flat)
 
     def is_due(self, bucket: GossipBucket) -> bool:
-        return self.workers.models > 1 and bucket.steps % self.options.sync_every == bucket.phase
+        return self.workers.models > 1 and self.options.schedule.should_send(bucket.steps, bucket.phase)
 
     def mix(self, bucket: GossipBucket) -> None:
         "Take the outer step, if its exchange has had its time."
-        age = (
-            bucket.steps - bucket.phase - 1
-        ) % self.options.sync_every + 1  # of the exchange; steps left out count, too
-        if not bucket.pending or age < self.options.overlap:
+        if not (bucket.pending and self.options.schedule.should_mix(bucket.steps, bucket.phase)):
             return
         bucket.pending.wait()
         bucket.read_weights()
@@ -68,10 +66,7 @@ class DiLoCoEngine(GossipEngine):
     def _outer_step(self, bucket: GossipBucket, at: slice, change: Tensor) -> None:
         "Nesterov's step for one chunk of the weights."
         options, shared = self.options, bucket.memory["shared"][at]
-        if options.outer_momentum:
-            momentum = bucket.memory["momentum"][at].mul_(options.outer_momentum).add_(change)
-            change.add_(momentum, alpha=options.outer_momentum)
-        shared.sub_(change, alpha=options.outer_lr)
+        outer_step(shared, bucket.memory["momentum"][at] if options.outer_momentum else None, change, options.schedule)
         bucket.flat[at].lerp_(shared, 0.5) if options.overlap else bucket.flat[at].copy_(shared)
 
     def _mean_change(self, wire: Wire, like: Tensor, messages: list[Tensor]) -> Tensor:

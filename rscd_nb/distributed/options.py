@@ -21,6 +21,7 @@ from torch import nn
 from ..core import UserError
 from .compression import WIRES
 from .replicas import shared_parameters, trained_parameters
+from .schedule import Schedule
 from .topology import Topology, make_topology
 from .transport import backend_for, check_unlike
 from ..methods import OTHER_NAMES
@@ -102,6 +103,11 @@ class GossipOptions:
     def from_config(cls, cfg: Any) -> "GossipOptions":
         "The options of a run, from its `TrainConfig`."
         return cls(**{f.name: getattr(cfg, OTHER_NAMES.get(f.name, f.name)) for f in fields(cls)})
+
+    @property
+    def schedule(self) -> Schedule:
+        "The options that time the exchanges."
+        return Schedule(self.sync_every, self.overlap, self.compression, self.outer_lr, self.outer_momentum)
 
     def choose_rounds(
         self,
