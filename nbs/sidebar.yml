@@ -85,6 +85,11 @@ website:
           - distributed/local_replica.ipynb
           - distributed/bucket.ipynb
           - distributed/schedule.ipynb
+          - distributed/stream.ipynb
+          - distributed/stream_engine.ipynb
+          - distributed/auto_schedule.ipynb
+          - distributed/pacer.ipynb
+          - distributed/timing.ipynb
           - distributed/compression.ipynb
           - distributed/kernels.ipynb
           - distributed/transport.ipynb

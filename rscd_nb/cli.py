@@ -269,7 +269,7 @@ def run_command(
     compression_rank: Annotated[Optional[int], typer.Option("--compression-rank", "--wire-rank", metavar="N", help="Rank for lowrank and powersgd.", min=1)] = None,
     topology: Annotated[Optional[str], typer.Option(metavar="NAME", help="Gossip topology, e.g. ring (default: chosen by world size).")] = None,
     order: Annotated[Optional[str], typer.Option(help="Mix before the next forward pass (atc) or update (awc).")] = None,
-    sync_every: Annotated[Optional[int], typer.Option(metavar="N", help="Steps between exchanges of each parameter.", min=1)] = None,
+    sync_every: Annotated[Optional[str], typer.Option(metavar="N", help="Steps between exchanges of each parameter, or auto (gossip, diloco): as few as the link allows without waiting.")] = None,
     rounds_per_step: Annotated[Optional[int], typer.Option(metavar="N", help="Gossip rounds per step (default: 1; for more than four replicas, try half of their log2).", min=1)] = None,
     uncorrected: Annotated[bool, typer.Option("--uncorrected", help="Never fall back to gradient averaging, and do not rescale Adam's second moment.")] = False,
     timeout: Annotated[Optional[float], typer.Option(metavar="SECONDS", help="Timeout for an unresponsive worker (default: 600).", min=1)] = None,
@@ -293,9 +293,9 @@ def run_command(
     """
     if machines:
         os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")  # read by torch's import: else it warns of each machine whose address has no name
-    from rscd_nb.scripts.run import check_script, plan_for, run_plan, workers_here
+    from rscd_nb.scripts.run import check_script, parse_interval, plan_for, run_plan, workers_here
 
-    options = {"compression": compression, "compression_rank": compression_rank, "topology": topology, "order": order, "sync_every": sync_every, "rounds_per_step": rounds_per_step, "timeout": timeout, "bucket_cap_mb": bucket_cap_mb}
+    options = {"compression": compression, "compression_rank": compression_rank, "topology": topology, "order": order, "sync_every": parse_interval(sync_every), "rounds_per_step": rounds_per_step, "timeout": timeout, "bucket_cap_mb": bucket_cap_mb}
     given = {name: value for name, value in options.items() if value is not None} | ({"correct_noise": False} if uncorrected else {})
     if ddp and method not in (None, "ddp"):
         raise UserError(f"--ddp and --method {method} name two methods; leave one out.")

@@ -24,7 +24,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError, ValidationIn
 
 from .core import UserError, expand, is_own, nearest, write_atomic
 from .files import locate, project_folder
-from .methods import OTHER_NAMES
+from .methods import OTHER_NAMES, suited_outer_step
 
 # %% ../nbs/01_config.ipynb #d44c9758
 NONE = ("", "none", "null")  # words, in any case, that switch off a field which may be left out
@@ -122,15 +122,15 @@ class TrainConfig(_Frozen):
     topology: str = Field("one-peer-exp", description="For decentralized strategies: complete, ring, one-peer-exp, three-peer-exp (for many workers), alternating-exp-ring, random-matching, hyper-hypercube, or FILE.py:FUNCTION.")
     wire: str = Field("fp32", description="Compression: fp32, bf16, int8, int4, int2; lowrank (gossip, or allreduce as PowerSGD); topk (diloco, as SparseLoCo); FILE.py:CLASS (gossip). decent-dp supports only fp32.")
     wire_rank: int = Field(2, ge=1, description="Rank of lowrank compression.")
-    sync_every: int = Field(1, ge=1, description="Steps between exchanges; above 1, allreduce is local SGD.")
+    sync_every: int = Field(1, ge=1, description="Steps between exchanges; above 1, allreduce is local SGD. auto (gossip, diloco): stream fragments on a schedule that follows the link; wire then defaults to int2.")
     order: Literal["awc", "atc"] = Field("awc", description="gossip: awc (adapt while communicating) overlaps an exchange with a whole step; atc (adapt then combine) completes it before its layers' next forward pass.")
     rounds_per_step: int = Field(1, ge=1, description="gossip with order=atc: consecutive gossip rounds per step, or auto: half of log2(replicas), rounded up. On one-peer-exp, log2(n) rounds average all n workers, up to rounding.")
-    outer_lr: float = Field(0.7, gt=0, description="diloco: outer learning rate.")
-    outer_momentum: float = Field(0.9, ge=0, lt=1, description="diloco: outer Nesterov momentum.")
+    outer_lr: float = Field(0.7, gt=0, description="diloco, and gossip with overlap: outer learning rate. For gossip, the default suits sync_every.")
+    outer_momentum: float = Field(0.9, ge=0, lt=1, description="Nesterov momentum of the same outer step.")
     fragments: int = Field(1, ge=1, description="diloco: model fragments, exchanged at even intervals over sync_every steps.")
-    overlap: int = Field(0, ge=0, description="diloco: steps that overlap an exchange; 0 blocks.")
+    overlap: int = Field(0, ge=0, description="Steps that overlap an exchange. With 0, diloco blocks. Above 0, gossip streams one fragment per step, and ignores order and bucket_mb.")
     full_sync_steps: int = Field(0, ge=0, description="gossip: initial steps that average gradients by All-Reduce instead.")
-    sync_epochs: float = Field(1.0, ge=0, description="Fully synchronous epochs before sync_every > 1 and low-rank gradient compression apply. Ignored by diloco.")
+    sync_epochs: float = Field(1.0, ge=0, description="Fully synchronous epochs before sync_every > 1 and low-rank gradient compression apply. Ignored by diloco and by streams.")
     bucket_mb: int | None = Field(None, ge=1, description="Bucket size in MiB. Unset: 25 (All-Reduce's first: 1); for quantized or hierarchical All-Reduce, 2; for gossip, the whole model.")
     between: Literal["workers", "machines"] = Field("workers", description="gossip, diloco and allreduce: every worker communicates, or each machine averages its gradients and one of its workers communicates (with allreduce: hierarchical All-Reduce).")
     shares: Literal["speed", "equal"] = Field("speed", description="between=machines: split a batch by machine speed, measured before the first step, or equally among workers.")
@@ -191,20 +191,46 @@ class TrainConfig(_Frozen):
         "A copy with other values, which may be functions and classes too."
         return super().model_copy(update={key: as_text(key, value) for key, value in (update or {}).items()}, deep=deep)
 
-    @field_validator("rounds_per_step", mode="wrap")
+    @model_validator(mode="before")
+    @classmethod
+    def _stream_defaults(cls, values):
+        "The defaults of a stream of fragments."
+        if not isinstance(values, dict):
+            return values
+        if (every := values.get("sync_every", 1)) == "auto":
+            return {"wire": "int2"} | values
+        if values.get("strategy") == "gossip" and values.get("overlap") not in (None, 0, "0") and isinstance(every, int):
+            return dict(zip(("outer_lr", "outer_momentum"), suited_outer_step(every))) | values
+        return values
+
+    @property
+    def streams(self) -> bool:
+        "Whether one fragment of the model is sent in every step."
+        return self.sync_every == "auto" or (self.strategy == "gossip" and self.overlap > 0)
+
+    @field_validator("rounds_per_step", "sync_every", mode="wrap")
     @classmethod
     def _or_auto(cls, value, validate):
-        "The word stays in names and records. Strategies get a number, see `registry.resolve_rounds`."
+        "The word stays in names and records. Strategies get a number of rounds, see `registry.resolve_rounds`."
         if isinstance(value, str) and value.isalpha() and value != "auto":
             raise ValueError("a whole number is needed, or auto")
         return value if value == "auto" else validate(value)
 
-    @field_serializer("rounds_per_step")
+    @field_serializer("rounds_per_step", "sync_every")
     def _number_or_auto(self, value) -> int | str:
         return value
 
     @model_validator(mode="after")
     def _fits(self):
+        if self.sync_every == "auto":
+            if self.strategy not in ("gossip", "diloco"):
+                raise ValueError(f"sync_every auto is for gossip and diloco, not for {self.strategy}; give a number of steps")
+            if self.simulate:
+                raise ValueError("sync_every auto measures a link, and simulated workers have none; set sync_every and overlap, such as 10 and 2")
+            if chosen := [key for key in ("overlap", "fragments", "outer_lr", "outer_momentum") if getattr(self, key) != LATER[key]]:
+                raise ValueError(f"sync_every auto chooses {chosen[0]} itself; leave it out, or give a number of steps")
+        if self.streams and self.second_moment in SHARED:
+            raise ValueError(f"second_moment {self.second_moment} cannot be streamed, as with overlap or sync_every auto; set second_moment=local")
         if self.val_crop > self.val_resize:
             raise ValueError(f"val_crop {self.val_crop} is larger than val_resize {self.val_resize}; increase val_resize")
         if self.model.startswith("vit") and not is_own(self.model) and self.crop != self.val_crop:

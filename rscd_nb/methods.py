@@ -130,7 +130,7 @@ def words_of(
         return [f"{strategy_key('ddp-machines')} {rule['wire']}", *_details(rule | {"between": "workers"})]
     names = [_kind(strategy, own_name(rule["wire"]), rule["wire_rank"], every)]
     names += [own_name(rule["topology"])] * (strategy not in ("allreduce", "diloco") and rule["topology"] != "one-peer-exp")
-    names += [f"every {every}"] * (every > 1 and not (names[0].startswith("local SGD") or strategy == "diloco"))
+    names += [f"every {every}"] * (every != 1 and not (names[0].startswith("local SGD") or strategy == "diloco"))
     return names + _details(rule)
 
 
@@ -143,7 +143,7 @@ def _kind(strategy: str, wire: str, rank: int, every: int) -> str:
     if (strategy, wire) == ("diloco", "topk"):
         return f"SparseLoCo {every}"
     named = strategy_key(strategy) + f" {'lowrank ' + str(rank) if wire == 'lowrank' else wire}" * ((strategy, wire) != ("decent-dp", "fp32"))
-    return named + f" {every}" * (strategy == "diloco" and every > 1)
+    return named + f" {every}" * (strategy == "diloco" and every != 1)
 
 
 def in_words(
@@ -197,6 +197,7 @@ _SETTINGS = {  # in a key -> for a reader
     "between machines": "between machines",
     r"(\d+) rounds": r"\1 gossip rounds",
     "auto rounds": "automatic gossip rounds",
+    "every auto": "automatic schedule",
     "ATC|atc": "adapt-then-combine",
     "awc": "adapt-while-communicate",
     "corrected": "noise correction",
@@ -219,7 +220,7 @@ def _method_in(label: str) -> str | None:
 def _parsed(key: str) -> tuple[str, list[str]]:
     "A method's plain name and its settings in words. Unknown words, such as a topology, are kept."
     key = re.sub(r"^((?:DDP with )?PowerSGD) (\d+)", r"\1 lowrank \2", key)
-    key = re.sub(r"^(local SGD|SparseLoCo|DiLoCo \S+) (\d+)\b", r"\1 every \2", key)
+    key = re.sub(r"^(local SGD|SparseLoCo|DiLoCo \S+) (\d+|auto)\b", r"\1 every \2", key)
     key = re.sub(r"^GossipDataParallel", "gossip GossipDataParallel", key)
     if found := _METHOD.match(key):
         name, rest = found[0] if found[0] == "SparseLoCo" else LOOKS[_method_in(key)].label, key[found.end() :]
@@ -364,3 +365,8 @@ def label_ends(
 
 # %% ../nbs/02_methods.ipynb #2a54771d
 OTHER_NAMES = {"compression": "wire", "compression_rank": "wire_rank", "bucket_cap_mb": "bucket_mb"}
+
+# %% ../nbs/02_methods.ipynb #cdca595c
+def suited_outer_step(sync_every: int) -> tuple[float, float]:
+    "The outer learning rate and momentum for an interval."
+    return (1.0, 0.0) if sync_every <= 4 else (0.6, 0.8) if sync_every <= 20 else (0.7, 0.6)

@@ -46,6 +46,8 @@ class DiLoCo(Gossip):
             )
         if cfg.between == "machines":
             count_machines(cfg, world_size)
+        if cfg.streams:
+            return GossipOptions.from_config(cfg).check_stream()
         if cfg.overlap >= cfg.sync_every:
             raise UserError(
                 f"train.overlap {cfg.overlap} reaches the next exchange; make it less than train.sync_every, which is "

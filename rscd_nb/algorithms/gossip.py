@@ -26,6 +26,7 @@ from ..distributed.engine import GossipEngine
 from ..distributed.methods import ring_factor
 from ..distributed.options import GossipOptions
 from ..distributed.process_group import World, workers_may_change
+from ..distributed.stream_engine import StreamEngine
 from ..distributed.topology import Topology, make_topology
 from ..distributed.transport import Exchange, MemoryExchange, count_machines
 from ..models.model import empty_batch
@@ -113,6 +114,8 @@ class Gossip(Parallel):
     @classmethod
     def check(cls, cfg: TrainConfig, world_size: int, workers_per_node: int) -> None:
         super().check(cfg, world_size, workers_per_node)
+        if cfg.streams:
+            GossipOptions.from_config(cfg).check_stream()
         if cfg.between == "machines":
             world_size, workers_per_node = count_machines(cfg, world_size) or 0, 1  # 0: not known yet
         if world_size:
@@ -161,7 +164,8 @@ class Gossip(Parallel):
 
     def __init__(self, model: nn.Module, cfg: TrainConfig, steps_per_epoch: int, world: World) -> None:
         super().__init__(model, cfg, steps_per_epoch, world)
-        self.engine = self.engine_class.for_world(self.model, world, self._options(), self, cfg.timeout)
+        kind = StreamEngine if cfg.streams else self.engine_class
+        self.engine = kind.for_world(self.model, world, self._options(), self, cfg.timeout)
         self.topology, self._machine = self.engine.topology, self.engine.workers.machine
         channels = 2 if cfg.second_moment in SHARED else 1  # of a bucket
         plan = self.engine.plan_buckets(_in_ready_order(self))
@@ -220,7 +224,7 @@ class Gossip(Parallel):
     def _skip(self, bucket: Bucket) -> None:
         "Leave out a step in which some worker's gradient has overflowed."
         bucket.optimizer.zero_grad()
-        if self.cfg.sync_every > 1:  # else an exchange would wait for a whole period
+        if self.cfg.streams or self.cfg.sync_every > 1:  # else an exchange would wait for a whole period
             self._step(bucket, has_gradients=False)
         else:
             bucket.steps += 1
@@ -261,6 +265,9 @@ class Gossip(Parallel):
         "Take in what the buckets of this step were sent, and send them once more, to the peers of the next round."
         with record_function("step/update"):
             self.engine.another_round(self.buckets)
+
+    def end_overlap(self) -> None:
+        self.engine.end_overlap()
 
     def finish_pending(self) -> None:
         self.engine.mix_all(self.engine.arriving())
@@ -324,6 +331,10 @@ class Gossip(Parallel):
         return float(self.buckets[0].scheduler.get_last_lr()[0])
 
     @property
+    def schedules(self) -> list[dict]:
+        return self.engine.schedules
+
+    @property
     def phases(self) -> dict[str, int]:
         "The phase of each parameter, by its name."
         return {name: bucket.phase for bucket in self.buckets for name in bucket.names}
@@ -357,6 +368,8 @@ class Gossip(Parallel):
     def close(self) -> None:
         for bucket in self.buckets:
             bucket.wait()
+            if bucket.stream and bucket.stream.pacer:
+                bucket.stream.pacer.close()
         for hook in self._hooks:  # autograd holds them where Python's garbage collector does not look
             hook.remove()
         self.exchange.close()

@@ -141,6 +141,10 @@ class _Replicas(Simulated):
         for worker, saved in zip(self.virtual, state["workers"]):
             worker.load_state_dict(saved)
 
+    def end_overlap(self) -> None:
+        for worker in self.virtual:
+            worker.end_overlap()
+
     def finish_pending(self) -> None:
         for worker in self.virtual:
             worker.finish_pending()
@@ -484,6 +488,8 @@ def memory_needed(
     message = wire.encode(zeros, wire.initial_state(zeros, 2, 0), 0).nbytes
     groups = engine.groups_of(engine.topology_of(cfg, n, per_node), 0)
     kept = sum(t.nbytes for g in groups for t in wire.initial_state(zeros, len(g), 0))
+    if cfg.streams:  # a reference for each group, anchor, momentum, error feedback, and the fragments in flight
+        kept = (len(groups) + 3) * weights + weights * cfg.overlap // cfg.sync_every
     gradients = n if cfg.precision == "fp16" or cfg.full_sync_steps else 1  # at a time
     return n * ((1 + engine.num_state_copies) * weights + moments + 2 * message + kept) + (1 + gradients) * weights
 

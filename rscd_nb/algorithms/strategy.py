@@ -242,7 +242,7 @@ class Parallel(_Replica, Renamed):
     ) -> None:  # raises UserError
         "Refuse what this strategy is not known to do right."
         for field, values in cls.supported_options.items():
-            if (value := getattr(cfg, field)) not in values:
+            if (value := getattr(cfg, field)) not in values and not (field == "overlap" and cfg.streams):
                 leave = "leave it out" if values[0] is None else f"leave it at {values[0]}"
                 choice = f"choose {', '.join(map(str, values))}" if len(values) > 1 else leave
                 raise UserError(
@@ -322,6 +322,14 @@ class Parallel(_Replica, Renamed):
         "True if workers' weights may differ between steps, so that there is a consensus distance."
         return True
 
+    @property
+    def schedules(self) -> list[dict]:
+        "The choices of `sync_every = 'auto'` so far."
+        return []
+
+    def end_overlap(self) -> None:
+        "Have `finish_pending` also take in the fragments of a stream that are not due yet."
+
     def finish_pending(self) -> None:
         "Take in what must be taken in before the weights are used."
 
@@ -357,6 +365,7 @@ class Parallel(_Replica, Renamed):
         batches: Iterable[Tensor] = (),  # this worker's images for BatchNorm; none: the mean of workers' statistics
     ) -> nn.Module:  # in evaluation mode; overwritten by the next call, and training goes on untouched
         "The mean of the workers' models, BatchNorm recalibrated: the model that is scored and saved."
+        self.end_overlap()
         self.finish_pending()
         if self._scored is None:
             self._scored = copy_of(self.model)

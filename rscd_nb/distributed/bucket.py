@@ -199,6 +199,7 @@ class GossipBucket(FlatParameters, Renamed):
         self.restart_wire(groups)
         self.exchange: Exchange | MemoryExchange  # the transport, once there is one
         self.pending: Pending | None = None
+        self.stream: Any = None  # the `Stream` of a bucket that travels in fragments; `pending` is then the oldest
         self.rounds = 0  # of the topology, taken so far: the next one's number
         self.steps = 0  # of the optimizer
         self.sent_in = 0  # the step of the latest exchange
@@ -271,11 +272,16 @@ class GossipBucket(FlatParameters, Renamed):
             self.send_buffer = None if message is self.flat else message
         return self.pending.bytes + (self.moment.send(exchange, group) if self.moment else 0)
 
+    @property
+    def in_flight(self) -> list[Pending]:
+        "The exchanges that have been started and not mixed."
+        own = self.stream.exchanges() if self.stream else [self.pending]
+        return [pending for pending in (*own, self.moment.pending if self.moment else None) if pending]
+
     def wait(self) -> None:
-        "Wait for the pending exchange; it is mixed in by the next step."
-        for pending in (self.pending, self.moment.pending if self.moment else None):
-            if pending:
-                pending.wait()
+        "Wait for the exchanges in flight; later steps mix them."
+        for pending in self.in_flight:
+            pending.wait()
 
     def note_weights(self) -> None:
         "Bring the flat tensor up to date, and remember the weights as they are now."
@@ -307,6 +313,7 @@ class GossipBucket(FlatParameters, Renamed):
             "moment": self.moment and saved_exchange(self.moment.pending),
             "memory": self.memory,
             "is_sent_late": self.is_sent_late,
+            "stream": self.stream and self.stream.state_dict(),
         }
 
     def load_state_dict(
@@ -314,6 +321,13 @@ class GossipBucket(FlatParameters, Renamed):
         state: dict,  # by `state_dict`
     ) -> None:
         "Go on from a saved state."
+        if bool(self.stream) != bool(state.get("stream")):
+            raise UserError(
+                f"the gossip state was saved {'without' if self.stream else 'with'} streaming (sync_every='auto', "
+                "overlap or an outer step); resume with the same options, or load only the model and the optimizer."
+            )
+        if self.stream:
+            self.wait()
         self.rounds, self.steps = state["rounds"], state.get("steps", 0)
         self.rounds_left = state.get("rounds_left", 0)
         self.sent_in = self.steps if self.rounds_left else 0
@@ -326,6 +340,8 @@ class GossipBucket(FlatParameters, Renamed):
             self.moment.pending = self._exchange_again(state.get("moment"))
         self.memory = {name: t.to(self.flat.device) for name, t in state.get("memory", {}).items()}
         self.is_sent_late = state.get("is_sent_late", False)
+        if self.stream:
+            self.stream.load_state_dict(state["stream"], self.steps, self.flat.device)
 
     def _here(self, tensors: list[Tensor]) -> list[Tensor]:
         "Saved tensors on the bucket's device; what has no dimension is a count for the CPU."

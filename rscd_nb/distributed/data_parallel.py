@@ -14,7 +14,7 @@ from copy import deepcopy
 from dataclasses import replace
 from multiprocessing.util import Finalize
 from numbers import Real
-from typing import Any, Literal
+from typing import Any, Literal, cast
 
 import torch
 import torch.distributed as dist
@@ -32,6 +32,7 @@ from .options import GossipOptions, check_ddp_arguments, check_module
 from .options import default_topology as default_topology
 from .process_group import keep_freed_memory
 from .replicas import shared_buffers, shared_parameters
+from .stream_engine import StreamEngine
 from .topology import Topology
 from .transport import Pending, whereabouts
 from .workers import Workers
@@ -47,9 +48,11 @@ def _option(name: str) -> Any:
 
     def get(self: Any) -> Any:
         "As the argument of this name."
-        return getattr(self.engine.options, name)
+        return "auto" if name == "sync_every" and self.engine.options.is_auto else getattr(self.engine.options, name)
 
     def set_to(self: Any, value: Any) -> None:
+        if name == "sync_every" and "auto" in (value, get(self)):
+            raise UserError("sync_every cannot change to or from 'auto'; pass it when you wrap the model.")
         self._unset -= {name}
         setattr(self.engine.options, name, value)
 
@@ -60,10 +63,11 @@ def _finish_exchanges(buckets: list[GossipBucket]) -> None:
     "Wait for the messages of the last step: a worker that ended now would hang up on peers that still listen."
     if hasattr(sys, "last_value"):  # the process ends with an error
         return
-    with suppress(RuntimeError):  # the peers have ended
-        for bucket in buckets:
-            if bucket.pending:
-                Pending.wait(bucket.pending)  # what a machine would pass on is of no use any more
+    for bucket in buckets:
+        for pending in bucket.in_flight:
+            with suppress(RuntimeError):  # the peer has ended
+                Pending.wait(pending)  # what a machine would pass on is of no use any more
+        with suppress(RuntimeError):
             synchronize(bucket.flat.device)  # on a GPU, `wait` does not block the host
 
 # %% ../../nbs/distributed/data_parallel.ipynb #1813f888
@@ -91,7 +95,10 @@ class GossipDataParallel(DDPInterface):
         compression_rank: int = 2,  # of lowrank
         topology: str | Topology | None = None,  # as for `make_topology`; None: `default_topology`
         workers_per_node: int | None = None,  # of a machine; None: as torchrun says
-        sync_every: int = 1,  # steps between two exchanges of a weight
+        sync_every: int | Literal["auto"] = 1,  # steps between two exchanges of a weight; auto: as the link allows
+        overlap: int | None = None,  # steps until a fragment is mixed; this or the next two select streaming
+        outer_lr: float | None = None,  # of the outer step; None: as suits `sync_every`
+        outer_momentum: float | None = None,  # Nesterov's; likewise
         order: Literal["atc", "awc"] | None = None,  # mix before the forward pass, or the update; None: by `between`
         rounds_per_step: int | None = None,  # gossip rounds; None: one, or those of a loaded state
         between: Literal["workers", "machines"] = "workers",  # machines: the workers of each stay equal
@@ -105,13 +112,16 @@ class GossipDataParallel(DDPInterface):
             bucket_cap_mb=ddp_arguments.pop("bucket_mb", bucket_cap_mb),
             topology=topology,
             workers_per_node=workers_per_node,
-            sync_every=sync_every,
+            sync_every=cast(int, sync_every),
             order=order,
             rounds_per_step=1 if rounds_per_step is None else rounds_per_step,
             between=between,
             correct_noise=correct_noise,
             **self.outer_options,
         )
+        options.set_stream(overlap=overlap, outer_lr=outer_lr, outer_momentum=outer_momentum)
+        if options.streams and order:
+            raise UserError("order has no effect on a stream of fragments, whose overlap takes its place; omit it.")
         forward_sync_buffers = ddp_arguments.pop("forward_sync_buffers", None)  # torch's newer name
         check_ddp_arguments(ddp_arguments)
         if not (isinstance(timeout, Real) and timeout > 0):
@@ -180,6 +190,11 @@ class GossipDataParallel(DDPInterface):
         "Size of this worker's messages so far; between machines, of its machine's."
         return self.engine.bytes_sent + round(self.monitor.gradients.bytes_sent)
 
+    @property
+    def schedules(self) -> list[dict[str, Any]]:
+        "Each choice of `sync_every='auto'`, with its first step and the measurements behind it."
+        return self.engine.schedules
+
     # the forward pass
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
@@ -229,6 +244,7 @@ class GossipDataParallel(DDPInterface):
 
         The mean gets statistics of BatchNorm of its own, from `batches` or the latest examples of the training."""
         self.monitor.meet("averaged()")
+        self.engine.end_overlap()
         self.finish_pending()
         stepped = {id(p) for bucket in self.engine.buckets for p in bucket.params}
         weights = [p for p in shared_parameters(self.module).values() if p.requires_grad or id(p) in stepped]
@@ -265,7 +281,8 @@ class GossipDataParallel(DDPInterface):
     def _wrap(self, module: nn.Module, workers: Workers, options: GossipOptions) -> None:
         "Have a module, and no buckets yet."
         DDPInterface.__init__(self)
-        self.module, self.engine = module, self.engine_class(module, workers, options, algorithm=self)
+        kind = StreamEngine if options.streams else self.engine_class
+        self.module, self.engine = module, kind(module, workers, options, algorithm=self)
         self.device, self.device_ids = workers.device, None
         self.process_group: Any = workers.process_group
         self.require_backward_grad_sync = True  # a step taken while it is False exchanges nothing

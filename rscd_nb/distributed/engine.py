@@ -43,6 +43,7 @@ class GossipPeer(LocalReplica):
         bucket: GossipBucket,  # whose exchange may be pending
     ) -> None:
         "Wait for the pending exchange, if there is one, and move to the mean of its group."
+        self.wait_for(bucket)
         bucket.mix(self.workers.model_rank)
 
     def update(
@@ -64,7 +65,8 @@ class GossipStepper(GossipPeer):
         "The part of a step before the optimizer's."
         self.finish_rounds(buckets)
         for bucket in buckets:
-            bucket.steps += is_counted
+            if is_counted:
+                self.count_step(bucket)
             self.algorithm.mix(bucket)
             if has_gradients:
                 self.algorithm.update(bucket)

@@ -23,6 +23,7 @@ from rscd_nb.distributed.noise import GradientNoise, remove_noise
 from rscd_nb.distributed.options import GossipOptions
 from rscd_nb.distributed.process_group import World, gather
 from rscd_nb.distributed.replicas import shared_parameters
+from rscd_nb.distributed.timing import WaitAdvisor
 from rscd_nb.distributed.topology import Topology
 from rscd_nb.distributed.transport import count_workers, equal_machines
 from rscd_nb.distributed.workers import Workers
@@ -60,6 +61,8 @@ class LocalReplica:
         self.layers = LayerBuckets(module)
         self.noise = GradientNoise(workers.models)
         self.bytes_sent = 0
+        is_timed = workers.world.mailbox is None and not options.is_auto
+        self.advisor = WaitAdvisor(workers.device, workers.rank, workers.size if is_timed else 1)
 
     @classmethod
     def for_world(
@@ -145,6 +148,26 @@ class LocalReplica:
     ) -> None:
         "Begin to remember what peers have."
         bucket.restart_wire(self.topology.groups_of(self.workers.model_rank) if groups is None else groups, reference)
+
+    def wait_for(self, bucket: GossipBucket) -> None:
+        "Wait for a bucket's pending exchange, if there is one, and count the time."
+        if bucket.pending:
+            with self.advisor.waiting():
+                bucket.pending.wait()
+
+    def count_step(self, bucket: GossipBucket) -> None:
+        "Count a step of a bucket. Those of the first bucket are timed."
+        bucket.steps += 1
+        if bucket in self.buckets[:1]:
+            self.advisor.end_step(self.options.sync_every)
+
+    def end_overlap(self) -> None:
+        "Make the fragments in flight due now, if the replica sends any."
+
+    @property
+    def schedules(self) -> list[dict[str, Any]]:
+        "The choices of `sync_every='auto'` so far."
+        return []
 
     # noise
 

@@ -7,7 +7,7 @@ __all__ = []
 
 # %% ../../nbs/distributed/local_sgd.ipynb #50981c8d
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, Literal
 
 import torch
 from torch import Tensor, nn
@@ -17,6 +17,7 @@ from .bucket import GossipBucket, fill_buckets
 from .compression import Wire, encode_change, in_chunks
 from .data_parallel import GossipDataParallel
 from .engine import GossipEngine
+from .options import GossipOptions
 from .schedule import outer_step
 
 # %% ../../nbs/distributed/local_sgd.ipynb #3a2162c6
@@ -55,7 +56,7 @@ class DiLoCoEngine(GossipEngine):
         "Take the outer step, if its exchange has had its time."
         if not (bucket.pending and self.options.schedule.should_mix(bucket.steps, bucket.phase)):
             return
-        bucket.pending.wait()
+        self.wait_for(bucket)
         bucket.read_weights()
         self._fit_memory(bucket)
         for at, messages in in_chunks(bucket.wire, bucket.flat, bucket.pending.messages):
@@ -119,7 +120,7 @@ class DiLoCoDataParallel(GossipDataParallel):
         self,
         module: nn.Module,  # on its device, the same on all workers
         *arguments: Any,  # as for GossipDataParallel
-        sync_every: int = 30,  # steps between two exchanges
+        sync_every: int | Literal["auto"] = 30,  # steps between two exchanges; auto also chooses the next four
         outer_lr: float = 0.7,  # of the outer optimizer
         outer_momentum: float = 0.9,  # Nesterov's
         fragments: int = 1,  # parts of the model that are exchanged one after the other
@@ -131,6 +132,9 @@ class DiLoCoDataParallel(GossipDataParallel):
         self.outer_options = {"outer_lr": outer_lr, "outer_momentum": outer_momentum}
         self.outer_options |= {"fragments": fragments, "overlap": overlap}
         exchange: dict[str, Any] = {"sync_every": sync_every, "compression": compression, "topology": "complete"}
-        super().__init__(
-            module, *arguments, **exchange, order="awc" if overlap else "atc", correct_noise=False, **options
-        )
+        if sync_every == "auto":
+            changed = {k: value for k, value in self.outer_options.items() if value != getattr(GossipOptions, k)}
+            GossipOptions(is_auto=True).set_stream(**changed)
+        else:
+            exchange["order"] = "awc" if overlap else "atc"
+        super().__init__(module, *arguments, **exchange, correct_noise=False, **options)

@@ -452,9 +452,12 @@ class LoopMonitor:
         with self._workers.communication():
             if self.was_replaced and self._workers.have_same(weights):
                 return
+            self._engine.end_overlap()
             if not self._workers.machine:
                 self.model.finish_pending()
-            (self._mix_and_keep if self._engine.mixing_keeps_mean else self._engine.mix_all)(self._buckets)
+            is_edited = any(b.stream and (b.is_sent_late or self.was_replaced) for b in self._buckets)  # by the loop
+            keeps_weights = self._engine.mixing_keeps_mean or is_edited
+            (self._mix_and_keep if keeps_weights else self._engine.mix_all)(self._buckets)
             self._workers.average([*weights, *self.buffers.to_average])
             self.latest_inputs.measure(self._workers.average)
             self.buffers.note()
@@ -509,8 +512,10 @@ class LoopMonitor:
         "Buckets that have these weights and no others."
         partly = [b for b in self._buckets if 0 < sum(id(p) in ids for p in b.params) < len(b.params)]
         if partly:
+            self._engine.end_overlap()
             self._engine.mix_all(partly)
             for bucket in partly:
+                bucket.wait()
                 bucket.read_weights()
                 self._workers.average([bucket.flat])
                 bucket.write_weights()

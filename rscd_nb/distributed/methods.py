@@ -197,7 +197,8 @@ def use_method(
 _NAMES = {other: name for name, other in OTHER_NAMES.items()}  # such as wire for compression
 _OF_DDP = signature(TorchDDP.__init__).parameters.keys() - {"self", "module"}
 _OF_WRAPPERS = {*METHODS["gossip"].options, "between", "workers_per_node"}
-_OF_DILOCO = _OF_WRAPPERS | {"outer_lr", "outer_momentum", "fragments", "overlap"}
+_OF_STREAMS = {"outer_lr", "outer_momentum", "overlap"}
+_OF_DILOCO = _OF_WRAPPERS | _OF_STREAMS | {"fragments"}
 
 
 def _options_of(method: str) -> set[str]:
@@ -206,11 +207,19 @@ def _options_of(method: str) -> set[str]:
     if found.wrapper is DiLoCoDataParallel:
         return (_OF_DDP | _OF_DILOCO) - ONLY_GOSSIP
     if found.wrapper:
-        return _OF_DDP | _OF_WRAPPERS
+        return _OF_DDP | _OF_WRAPPERS | (_OF_STREAMS if method == "gossip" else set())
     one_bucket = {"bucket_cap_mb", "bucket_cap_mb_list"} if method == "powersgd" else set()
     return (_OF_DDP | {*found.options}) - one_bucket
 
 # %% ../../nbs/distributed/methods.ipynb #adc21e71
+def check_auto(method: str, options: Mapping[str, Any]) -> bool:  # raises UserError
+    "Tell whether options ask for the automatic schedule, and refuse it for a method without one."
+    is_auto = options.get("sync_every") == "auto"
+    if is_auto and method not in ("gossip", "diloco"):
+        raise UserError(f"sync_every auto is for gossip and diloco, not for {method}; give a number of steps.")
+    return is_auto
+
+# %% ../../nbs/distributed/methods.ipynb #0bc3de94
 def parallelize(
     model: nn.Module,  # on its device, the same on all workers
     method: str = "gossip",  # ddp, ddp-machines, powersgd, gossip, local-sgd, diloco or decent-dp
@@ -221,7 +230,7 @@ def parallelize(
     options = {_NAMES.get(name, name): value for name, value in options.items()}
     refuse_options(method, options.keys() - _options_of(method))
     if found.wrapper:
-        options = found.defaults | options
+        options = ({"compression": "int2"} if check_auto(method, options) else found.defaults) | options
         if "compression_rank" in options:
             check_takes_rank(options.get("compression", "int2"))
         wrapped = found.wrapper(model, **options)

@@ -21,10 +21,10 @@ from torch import nn
 from ..core import UserError
 from .compression import WIRES
 from .replicas import shared_parameters, trained_parameters
-from .schedule import Schedule
+from .schedule import STREAM_BITS, Schedule
 from .topology import Topology, make_topology
 from .transport import backend_for, check_unlike
-from ..methods import OTHER_NAMES
+from ..methods import OTHER_NAMES, suited_outer_step
 
 # %% ../../nbs/distributed/options.ipynb #391a76ba
 def default_topology(
@@ -68,7 +68,8 @@ def default_order(
 def check_count(name: str, value: Any, least: int = 1) -> None:  # raises UserError
     "Refuse what is no integer, or too small."
     if not isinstance(value, Integral) or int(value) < least:
-        raise UserError(f"{name} must be an integer of at least {least}, not {value!r}.")
+        word = " or 'auto'" if name == "sync_every" and isinstance(value, str) else ""
+        raise UserError(f"{name} must be an integer of at least {least}{word}, not {value!r}.")
 
 
 def check_takes_rank(compression: str) -> None:  # raises UserError
@@ -91,18 +92,44 @@ class GossipOptions:
     rounds_per_step: int = 1
     between: str = "workers"
     correct_noise: bool = True
-    outer_lr: float = 0.7  # this and the next three: of DiLoCo
+    outer_lr: float = 0.7  # this and the next three: of DiLoCo and of streams
     outer_momentum: float = 0.9
     fragments: int = 1
     overlap: int = 0
+    streams: bool = False  # whether fragments are sent, by `StreamEngine`
+    is_auto: bool = False  # whether their schedule is measured; `sync_every="auto"` sets both
 
     def __post_init__(self) -> None:
+        if self.sync_every == "auto":
+            self.sync_every, self.streams, self.is_auto = 1, True, True
         self.order = self.order or default_order(self.between, self.rounds_per_step)
 
     @classmethod
     def from_config(cls, cfg: Any) -> "GossipOptions":
         "The options of a run, from its `TrainConfig`."
-        return cls(**{f.name: getattr(cfg, OTHER_NAMES.get(f.name, f.name)) for f in fields(cls)})
+        names = [f.name for f in fields(cls) if f.name != "is_auto"]
+        return cls(**{name: getattr(cfg, OTHER_NAMES.get(name, name)) for name in names})
+
+    def set_stream(self, **given: Any) -> None:  # raises UserError
+        "Take gossip's `overlap`, `outer_lr` and `outer_momentum`. Any that is not None selects a stream."
+        if given := {name: value for name, value in given.items() if value is not None}:
+            if self.is_auto:
+                raise UserError(f"sync_every='auto' chooses {min(given)} itself; omit it, or give a number of steps.")
+            check_count("sync_every", self.sync_every)
+            self.outer_lr, self.outer_momentum = suited_outer_step(self.sync_every)
+            vars(self).update(given, streams=True)
+
+    def check_stream(self) -> None:  # raises UserError
+        "Refuse what a stream cannot do."
+        if self.compression not in STREAM_BITS:
+            raise UserError(f"compression {self.compression} cannot be streamed; choose {', '.join(STREAM_BITS)}.")
+        if self.rounds_per_step != 1:
+            raise UserError("a stream of fragments takes one gossip round per step; omit rounds_per_step.")
+        if self.overlap > self.sync_every:
+            raise UserError(f"an overlap of {self.overlap} steps exceeds the interval; lower it, or raise sync_every.")
+        if not (0 < self.outer_lr < math.inf and self.outer_momentum < 1):
+            given = f"{self.outer_lr} and {self.outer_momentum}"
+            raise UserError(f"outer_lr must be positive and outer_momentum below 1, not {given}.")
 
     @property
     def schedule(self) -> Schedule:
@@ -141,7 +168,7 @@ class GossipOptions:
             check_takes_rank(self.compression)
         if self.rounds_per_step > 1 and self.order != "atc":
             raise UserError("rounds_per_step above 1 needs messages that arrive within the step; set order='atc'.")
-        if self.fragments > self.sync_every or self.overlap >= self.sync_every:
+        if self.fragments > self.sync_every or (self.overlap >= self.sync_every and not self.streams):
             wanted = f"{self.fragments} fragments and an overlap of {self.overlap} steps"
             raise UserError(f"{wanted} do not fit into {self.sync_every} steps; raise sync_every.")
 

@@ -11,6 +11,10 @@ from typing import NamedTuple
 from torch import Tensor
 
 # %% ../../nbs/distributed/schedule.ipynb #0d731069
+STREAM_BITS = {"fp32": 32, "bf16": 16, "int8": 8.125, "int4": 4.125, "int2": 2.125}  # formats that can be cut
+OUTER_WARM_UP = 30  # exchanges; momentum from the large first changes of a training would overshoot
+
+
 class Schedule(NamedTuple):
     "The timing of exchanges, with the compression and the outer step that go with it."
 
@@ -32,6 +36,11 @@ class Schedule(NamedTuple):
     def has_outer_step(self) -> bool:
         "False if replicas move to their plain mean."
         return (self.outer_lr, self.outer_momentum) != (1, 0)
+
+    def warmed_up(self, exchanges: int) -> "Schedule":
+        "With the outer step of a stream after so many exchanges of each weight. It starts as the plain mean."
+        done = min(1.0, exchanges / OUTER_WARM_UP)
+        return self._replace(outer_lr=1 + done * (self.outer_lr - 1), outer_momentum=done * self.outer_momentum)
 
     def __str__(self) -> str:
         return ", ".join(f"{name}={value}" for name, value in self._asdict().items())

@@ -168,6 +168,12 @@ class Exchange:
         messages = [message, theirs] if me == 0 else [theirs, message]
         return Pending(group, messages, works, message.numel() * message.element_size())
 
+    def enqueue(self, message: Tensor, group: tuple[int, ...]) -> Pending:
+        "As `start`, behind any number of pending exchanges: what arrives has memory of its own."
+        pending = self.start(message, group)
+        del self._received[0]
+        return pending
+
     def _room(self, like: Tensor, channel: int, number: int) -> list[Tensor]:
         "Memory for so many messages: that of the channel's earlier exchanges, where it fits."
         room = [t for t in self._received.get(channel, []) if (t.shape, t.dtype) == (like.shape, like.dtype)]
@@ -234,6 +240,12 @@ class MemoryExchange:
         messages = self._join((channel, group), [None] * m)
         messages[group.index(self.rank)] = self._copy(message, channel)
         return Pending(group, messages, [], size * (m - 1))
+
+    def enqueue(self, message: Tensor, group: tuple[int, ...]) -> Pending:
+        "As `start`, behind any number of pending exchanges."
+        pending = self.start(message, group)
+        del self._copies[0]
+        return pending
 
     def close(self) -> None:
         "Nothing is open."

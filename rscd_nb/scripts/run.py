@@ -12,7 +12,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Sequence
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from importlib.machinery import PathFinder
 from pathlib import Path
@@ -23,7 +23,7 @@ from loguru import logger
 
 from ..core import UserError, check_folder, is_own
 from ..distributed.devices import gpu_count
-from ..distributed.methods import METHODS, find_method
+from ..distributed.methods import METHODS, check_auto, find_method
 from ..distributed.process_group import CLOSED
 from ..launcher.agent import environment_with, error_in, how_it_ended, run_agent, threads_each
 from ..launcher.cluster import Cluster
@@ -131,6 +131,7 @@ def plan_for(
     if others := options.keys() - found.options:
         takers = ", ".join(name for name, other in METHODS.items() if min(others) in other.options)
         raise UserError(f"{option_name(min(others))} is for {takers}, not for {method}; omit it, or change --method.")
+    check_auto(method, options)
     compression = options.get("compression", "int2")
     if found.wrapper and "compression_rank" in options and compression != "lowrank" and not is_own(compression):
         raise UserError(f"--compression-rank has no effect on {compression}; omit it, or add --compression lowrank.")
@@ -159,6 +160,16 @@ def measure_script(
                     logger.warning(f"rscd run: {_save_after_error(plan, nproc)}")
                 raise
         return _notes_in(notes)
+
+# %% ../../nbs/scripts/run.ipynb #6f0430fc
+def parse_interval(given: str | int | None) -> int | str | None:  # raises UserError
+    "The value of `--sync-every`."
+    if given is None or (given := str(given).strip().lower()) == "auto":
+        return given
+    with suppress(ValueError):
+        if int(given) > 0:
+            return int(given)
+    raise UserError(f"--sync-every {given}: give a positive number of steps, or auto.")
 
 # %% ../../nbs/scripts/run.ipynb #f48b0521
 def _start(plan: Plan, script: Sequence[str], nproc: int, cluster: Cluster | None) -> None:

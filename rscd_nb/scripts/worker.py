@@ -130,7 +130,8 @@ class _Watch:
             self.final.add(model)
         self.own += is_own
         self.facts.setdefault("shapes", []).extend(list(p.shape) for p in model.parameters() if p.requires_grad)
-        self.facts["period"] = getattr(gossip_of(model), "sync_every", 1)
+        gossip = gossip_of(model)
+        self.facts["period"] = gossip.sync_every if gossip and not gossip.engine.options.streams else 1
         first = next(p for p in model.parameters() if p.requires_grad)
         self.device = first.device
         if len(self.models) == 1:

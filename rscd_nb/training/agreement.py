@@ -42,14 +42,17 @@ class StopRequest:
         self._work: dist.Work | None = None
         self._saved, self._is_old = time.monotonic(), False
 
-    def __call__(self) -> bool:  # the same on all workers
+    def __call__(
+        self,
+        interval: int = 0,  # steps that an answer needs, if more than `INTERVAL`; the same on all workers
+    ) -> bool:  # the same on all workers
         "To be called by every worker before each step."
         if self._group is None:
             self.is_due = self._is_time()
             return self._is_asked()
         self._calls += 1
         self.is_due = False
-        if self._calls % self.INTERVAL:
+        if self._calls % max(interval, self.INTERVAL):
             return False
         if self.wait():
             return True

@@ -55,6 +55,7 @@ _OF_PEERS = (
     "padding",
     "wire",
     "pending",
+    "stream",
     "moment",
     "powersgd",
     "errors",

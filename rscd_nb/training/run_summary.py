@@ -122,6 +122,7 @@ def make_record(
         "val_images": final["val_images"],
         "confusion": final["confusion"],  # [true class][predicted class], images
         "bytes_sent": final["bytes_sent"],  # by worker 0, to agree on a model
+        **({"schedules": parallel.schedules} if parallel.schedules else {}),
         "bad_images": {"left_out": list(plan.data.left_out), "met": bad},
         "times": {
             "train_seconds": final["train_seconds"],

@@ -25,7 +25,9 @@ class Checkpointer:
 
     def should_stop(self) -> bool:
         "True if the run was asked to stop. Call it once before every step."
-        self._is_stopping = self._request()
+        cfg, chosen = self.parallel.cfg, self.parallel.schedules
+        overlap = chosen[-1]["overlap"] if chosen else cfg.overlap * cfg.streams
+        self._is_stopping = self._request(8 * (overlap - 1))  # the answers share a slow link with the stream
         return self._is_stopping
 
     def should_save(self) -> bool:
