@@ -320,7 +320,7 @@ def compare_command(
     arguments: Annotated[Optional[list[str]], typer.Argument(help="Script arguments.")] = None,
     module: Annotated[bool, typer.Option("-m", help="SCRIPT is a module.")] = False,
     duration: Annotated[str, typer.Option("--for", metavar="TIME", help="Time per method, e.g. 90s or 2h. Longer trials also compare quality.")] = "2m",
-    methods: Annotated[Optional[str], typer.Option(metavar="NAMES", help="Comma-separated --method values, or ddp-machines-int4 (default: all that could win).")] = None,
+    methods: Annotated[Optional[str], typer.Option(metavar="NAMES", help="Comma-separated --method values, ddp-machines-int4 or gossip-auto (default: all that could win).")] = None,
     nproc: Annotated[Optional[int], typer.Option(metavar="N", help="Workers per machine (default: one per GPU, or 4).", min=1)] = None,
     machines: Annotated[Optional[str], typer.Option(metavar="N", help="Number of machines. Run the same command on each.")] = None,
     meet: Annotated[Optional[str], typer.Option(metavar="NAME", help="Rendezvous host for --machines. Private networks only.")] = None,

@@ -17,6 +17,8 @@ from device_costs import added, largest, memory_of
 from device_fixture import Results, why_unavailable
 from device_training import SETTINGS, VARIANTS
 
+from rscd_nb import GossipDataParallel
+
 PACKAGE = Path(__file__).resolve().parent.parent / "rscd_nb"
 # CUDA has no kernel with which GradScaler could unscale bf16 gradients.
 ON_CUDA = dict.fromkeys(SETTINGS, [v for v in VARIANTS if not (v.is_scaled and v.dtype == torch.bfloat16)])
@@ -28,6 +30,33 @@ class CudaTwoWorkers(device_training.Methods):
 
 class CudaTwoByTwoWorkers(device_training.Methods):
     kind, variants, workers, each = "cuda", ON_CUDA, 4, 2
+
+
+def automatic_schedule(device: torch.device) -> tuple[list, bool]:
+    model = GossipDataParallel(device_training.network(device), sync_every="auto")
+    optimizer, losses = torch.optim.SGD(model.parameters(), lr=0.1), []
+    for step in range(90):  # with a probe
+        optimizer.zero_grad()
+        losses.append(loss := model(device_training.batch(step, device)).square().mean())
+        loss.backward()
+        optimizer.step()
+    with model.averaged():
+        return model.schedules, losses[-1].item() < losses[0].item() / 2
+
+
+class PretendAutomaticSchedule(unittest.TestCase):
+    kind = "pretend"
+
+    def test_ranks_agree_and_learn(self) -> None:
+        if why := why_unavailable(self.kind):
+            self.skipTest(why)
+        first, second = Results(self.kind, {"auto": automatic_schedule})["auto"]
+        self.assertTrue(all(first))
+        self.assertEqual(first, second)
+
+
+class CudaAutomaticSchedule(PretendAutomaticSchedule):
+    kind = "cuda"
 
 
 class CudaLoops(device_loops.Loops):

@@ -86,6 +86,8 @@ def traffic_of(
     strategy, wire, every = rule["strategy"], rule.get("wire", "fp32"), rule.get("sync_every", 1)
     if strategy == "none":
         return None
+    if every == "auto":
+        raise UserError("train.sync_every auto has no forecast, because it follows its link; set sync_every and overlap to the values in the run's log.")
     if strategy == "ddp-machines" and wire not in ROUNDED:  # DDP's buckets, in bf16
         return Traffic("complete", True, 1, "backward", BUCKET_MB / 2, swaps=True, first_mb=FIRST_MB / 2, inside=2)
     of_fp32 = BITS.get(wire, 32) / 32  # buckets are filled by weights, and a message of few bits is smaller
@@ -101,9 +103,9 @@ def traffic_of(
     if strategy == "diloco":
         overlap = rule.get("overlap", 0)
         return Traffic("complete", sums, every, "step" if overlap else "nothing", math.inf, rule.get("fragments", 1), swaps=True, steps=max(1, overlap), inside=of_machines / of_fp32)
-    just_in_time, rounds = rule.get("order") == "atc", rule.get("rounds_per_step", 1)
+    just_in_time, rounds = rule.get("order") == "atc" and not rule.get("overlap"), rule.get("rounds_per_step", 1)
     inside = 1 / of_fp32 if rule.get("between") == "machines" else 0
-    return Traffic(rule.get("topology") or "one-peer-exp", sums, every, "backward" if just_in_time else "step", of_fp32 * (rule.get("bucket_mb") or math.inf), 1 if strategy == "decent-dp" else every, swaps=strategy != "decent-dp", rounds=0 if rounds == "auto" else rounds, inside=inside)
+    return Traffic(rule.get("topology") or "one-peer-exp", sums, every, "backward" if just_in_time else "step", of_fp32 * (rule.get("bucket_mb") or math.inf), 1 if strategy == "decent-dp" else every, swaps=strategy != "decent-dp", steps=max(1, rule.get("overlap", 0)), rounds=0 if rounds == "auto" else rounds, inside=inside)
 
 
 def _with_rounds(traffic: Traffic, workers: int, per_node: int) -> Traffic:

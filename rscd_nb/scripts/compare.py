@@ -116,6 +116,8 @@ class Probe:
         "The reason to leave a method out."
         if CANDIDATES[method].method == "ddp-machines" and self.machines == 1:
             return "on one machine it is the same as All-Reduce"
+        if method == "gossip-auto" and self.machines == 1:
+            return "on one machine there is no slow link to adapt to"
         exact = [trial for trial in trials if trial.method in ("ddp", "ddp-machines")]
         if not exact:
             return ""

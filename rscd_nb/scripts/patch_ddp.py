@@ -197,8 +197,8 @@ class _Overruled(DistributedDataParallel):
         "Nothing: DDP remembers nothing of peers."
 
 
-def overrule_script(method: str) -> None:
+def overrule_script(method: str, is_auto: bool = False) -> None:
     "Have the command line's method count where a script has chosen another."
     vars(rscd_nb)["parallelize"] = lambda model, method="", **options: _Overruled(model, **options)
-    if method != "gossip":
+    if method != "gossip" or is_auto:
         vars(rscd_nb)["GossipDataParallel"] = _Overruled

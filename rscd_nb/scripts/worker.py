@@ -254,7 +254,7 @@ def _watch_models(plan: Plan) -> _Watch:
     elif plan.name != "ddp":
         average_in_place(plan.name, **plan.ddp_options)
     if plan.method:
-        overrule_script(plan.method)
+        overrule_script(plan.method, (plan.gossip or {}).get("sync_every") == "auto")
     for kind in (DistributedDataParallel, GossipDataParallel, TorchDDP):
         wrap_ddp_init(kind, partial(_make_and_tell, watch))
         if plan.nccl_conflict:
