@@ -40,8 +40,8 @@ def _keys_to_show(runs: list[dict[str, Any]]) -> list[str]:
         return len({tuple(run[key] for key in keys) for run in runs})
 
     differing = [key for key in dict.fromkeys(key for run in runs for key in run) if distinct(key) > 1]
-    shown: list[str] = []
-    for key in differing:
+    shown = [key for key in ("name", "root", "partition", "model", "workers", "network") if key in differing]
+    for key in [key for key in differing if key not in shown]:
         if len(differing) <= 3 or distinct(*shown, key) > distinct(*shown):
             shown.append(key)
     return shown or ["name"]

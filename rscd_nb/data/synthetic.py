@@ -29,7 +29,6 @@ from threading import current_thread, main_thread
 import numpy as np
 from PIL import Image, ImageFilter
 
-from ..console import log_stream
 from ..core import UserError, cores, nearest
 from .rscd import CLASSES, COUNTS, surface
 
@@ -612,7 +611,7 @@ def _write_all(folder: Path, jobs: list[tuple[str, str, int]], seed: int, worker
     from tqdm.auto import tqdm  # half a second, too, beside an IPython kernel
 
     chunks = [jobs[i::n] for n in [-(-len(jobs) // 32)] for i in range(n)]
-    with tqdm(total=len(jobs), desc="generating images", unit="image", file=log_stream()) as bar:
+    with tqdm(total=len(jobs), desc="generating images", unit="image") as bar:
         if workers == 1:
             for chunk in chunks:
                 bar.update(_write_images(folder, chunk, seed))

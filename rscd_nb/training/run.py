@@ -109,7 +109,7 @@ class Run:
     def _announce(self) -> None:
         "Write the configuration and the partition, compare them between workers, and log what is about to happen."
         if all(gather(bool(self.record))):
-            logger.info(f"{self.folder.name} has finished already; delete the folder to run it again")
+            logger.info(f"{self.folder} has finished already; delete the folder to run it again")
             return
         self.record = None  # machines with folders of their own finish it together, from the last checkpoint
         with raise_on_all_ranks():
