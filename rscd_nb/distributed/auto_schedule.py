@@ -8,7 +8,7 @@ __all__ = []
 # %% ../../nbs/distributed/auto_schedule.ipynb #fca0fd3b
 import math
 from dataclasses import asdict, dataclass, replace
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 
 from rscd_nb.distributed.schedule import STREAM_BITS, Schedule
 from rscd_nb.methods import suited_outer_step
@@ -118,4 +118,4 @@ class Controller:
     def from_state(cls, state: dict[str, Any]) -> "Controller":
         "The controller of a `state_dict`."
         state = state | {"conditions": Conditions(**state["conditions"]), "schedule": Schedule(*state["schedule"])}
-        return cls(**cast(dict[str, Any], state))
+        return cls(**state)
