@@ -42,9 +42,12 @@ def _definition(code: FunctionType | type) -> list:
     if isinstance(code, type):
         caches = ("__dict__", "__weakref__", "__slotnames__", "__annotations__", "_abc_impl")
         return [code.__name__, code.__bases__, {k: v for k, v in vars(code).items() if k not in caches}]
-    used = {name: code.__globals__[name] for name in sorted(_names(code.__code__) & code.__globals__.keys())}
+    from rscd_nb.torch_patches import code_and_globals  # not earlier: configurations are read without torch
+
+    bytecode, namespace = code_and_globals(code)
+    used = {name: namespace[name] for name in sorted(_names(bytecode) & namespace.keys())}
     closure = [cell.cell_contents for cell in code.__closure__ or ()]
-    return [code.__code__, code.__defaults__, code.__kwdefaults__, closure, used]
+    return [bytecode, code.__defaults__, code.__kwdefaults__, closure, used]
 
 # %% ../nbs/cells.ipynb #403673ed
 def _parts(value: Any) -> Any:

@@ -344,3 +344,17 @@ def shorten_rendezvous_log() -> None:
     from torch.distributed.elastic.rendezvous import dynamic_rendezvous
 
     _wrap(dynamic_rendezvous, "get_method_name", lambda *_, **__: "")
+
+# %% ../nbs/07_torch_patches.ipynb #239b69da
+import sys
+from types import CodeType
+
+# %% ../nbs/07_torch_patches.ipynb #51b5e3f2
+def code_and_globals(function: Any) -> tuple[CodeType, dict[str, Any]]:
+    "The bytecode of a Python function, and the namespace in which it looks up names."
+    return function.__code__, function.__globals__
+
+
+def forget_module(name: str) -> None:
+    "Have the next import of a module execute its file."
+    del sys.modules[name]

@@ -111,10 +111,12 @@ def forget_edited_modules(cfg: TrainConfig) -> None:
     "Have Python import the user's modules again, if one was edited since this process last trained with it."
     now = {path.resolve(): path.read_bytes() for path in code_files(cfg).values() if path.is_file()}
     if any(_seen.get(path, content) != content for path, content in now.items()):
+        from rscd_nb.torch_patches import forget_module  # not earlier: launchers start without torch
+
         files = set(map(str, now))
         for name, module in list(sys.modules.items()):
             if name != "__main__" and (file := getattr(module, "__dict__", {}).get("__file__", "")) in files:
-                del sys.modules[name]
+                forget_module(name)
                 with suppress(OSError):  # its time stamp has whole seconds
                     Path(cache_from_source(file)).unlink()
     _seen.update(now)
