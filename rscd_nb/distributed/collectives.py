@@ -219,7 +219,11 @@ class _Compressed:
         self._flag_reducer = HierarchicalAllReduce([self._flags], group, "fp32", machine)
         self._stand_ins: list[tuple[int, Tensor]] = []  # for gradients that are missing, laid out otherwise, or shared
         self._places = {id(p): place for place, p in enumerate(self.params)}
-        self.bytes = self.reducer.bytes + self._flag_reducer.bytes
+
+    @property
+    def bytes(self) -> float:
+        "Sent in the latest backward pass."
+        return self.reducer.bytes + self._flag_reducer.bytes
 
     def begin(self) -> None:
         "Begin a backward pass."

@@ -168,7 +168,11 @@ class Exchange:
         messages = [message, theirs] if me == 0 else [theirs, message]
         return Pending(group, messages, works, message.numel() * message.element_size())
 
-    def enqueue(self, message: Tensor, group: tuple[int, ...]) -> Pending:
+    def enqueue(
+        self,
+        message: Tensor,  # as for `start`
+        group: tuple[int, ...],  # likewise
+    ) -> Pending:
         "As `start`, behind any number of pending exchanges: what arrives has memory of its own."
         pending = self.start(message, group)
         del self._received[0]
@@ -241,7 +245,11 @@ class MemoryExchange:
         messages[group.index(self.rank)] = self._copy(message, channel)
         return Pending(group, messages, [], size * (m - 1))
 
-    def enqueue(self, message: Tensor, group: tuple[int, ...]) -> Pending:
+    def enqueue(
+        self,
+        message: Tensor,  # as for `start`
+        group: tuple[int, ...],  # likewise
+    ) -> Pending:
         "As `start`, behind any number of pending exchanges."
         pending = self.start(message, group)
         del self._copies[0]
