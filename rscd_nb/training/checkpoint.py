@@ -120,6 +120,7 @@ def _renewed(state: dict) -> dict:
         state["pending"] = state.pop("in_flight")
     if "errors" in state:  # of quantized All-Reduce, which had no error of the sum and no loss scale
         state.setdefault("feedback", {})
+        state.setdefault("ranges", {})
     for bucket in state.get("buckets", ()):
         if "links" in bucket:
             bucket["wire"], bucket["pending"] = bucket.pop("links"), bucket.pop("in_flight")
