@@ -284,9 +284,9 @@ def loaders() -> str:
 
 def reshuffle() -> str:
     """What reshuffled shards change in gossip's accuracy."""
+    from rscd_nb.analysis.number_format import with_margin
     from rscd_nb.analysis.runs import load_runs
     from rscd_nb.analysis.statistics import interval, paired_differences
-    from rscd_nb.analysis.words import with_margin
 
     runs = load_runs(ROOT / "reports/records")
     anew = [run for run in runs if run.record["arm"] == "gossip_reshuffled"]

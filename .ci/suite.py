@@ -23,7 +23,7 @@ LONGEST = (  # begin first, so that no core is idle at the end; each of xdist's 
     "slow/machines_waiting",
     "slow/machines",
     "slow/machines_network",
-    "82_callers",
+    "lightning",
     "reference",
     "tutorials/fine_tune_gpt2",
     "algorithms/simulate",
@@ -42,13 +42,62 @@ LONGEST = (  # begin first, so that no core is idle at the end; each of xdist's 
     "data_parallel",
     "devices",
     "process_group",
-    "43_rejoin",
+    "rejoin",
     "light",
 )
 DISTRIBUTED = (  # how their names begin
-    r"07_torch_patches|distributed/|algorithms/|8[23]_|devices|pretend_gpu|"
+    r"torch_patches|distributed/|algorithms/|(pytorch_)?lightning|transformers|devices|pretend_gpu|"
     r"jobs/machines|launcher/(agent|job_spec|rendezvous)|scripts/(patch_ddp|worker)"
 )
+ALIASES = {  # notebooks that PART also finds by an earlier name or number
+    "files": "00_files",
+    "signals": "04_signals",
+    "records": "05_records",
+    "released": "06_released",
+    "torch_patches": "07_torch_patches",
+    "package": "81_package",
+    "lightning": "82_callers",
+    "pytorch_lightning": "82_pytorch_lightning",
+    "transformers": "83_transformers",
+    "analysis/statistics": "69_statistics",
+    "analysis/number_format": "69_words",
+    "analysis/runs": "70_runs",
+    "analysis/spreadsheet": "70_spreadsheet",
+    "analysis/compare": "71_compare",
+    "analysis/figures": "72_figures",
+    "analysis/race": "73_race",
+    "analysis/best_method": "74_best",
+    "analysis/mistakes": "74_mistakes",
+    "analysis/training_time": "75_arms",
+    "analysis/report_text": "75_prose",
+    "analysis/report": "75_report",
+    "analysis/recommendation": "76_advise",
+    "analysis/recommendation_report": "77_advice",
+    "analysis/study": "77_study",
+    "analysis/explore": "78_explore",
+    "analysis/quickstart": "79_quickstart",
+    "benchmarks/steps": "60_steps",
+    "benchmarks/clusters": "69_clusters",
+    "data/damage": "09_damage",
+    "data/archives": "14_archives",
+    "data/memory": "15_memory",
+    "data/jpegs": "16_jpegs",
+    "data/stand_in": "18_stand_in",
+    "data/fonts": "lettering",
+    "data/image_formats": "pictures",
+    "data/duplicates": "twins",
+    "inference/image_search": "found",
+    "jobs/stopped": "51_stopped",
+    "jobs/progress": "59_progress",
+    "models/gpt": "20_gpt",
+    "models/weights": "23_weights",
+    "training/pauses": "03_pauses",
+    "training/agreement": "43_agreement",
+    "training/batch_split": "43_division",
+    "training/rejoin": "43_rejoin",
+    "training/metrics": "47_metrics",
+    "training/run_warnings": "doubts",
+}
 PAGES = tuple(f"{page}.ipynb" for page in ("index", "method", "results", "appendix", "runs_method", "runs_results"))
 COPY = (
     'set -e; tmp=$(mktemp -d); trap "rm -rf $tmp" EXIT; '
@@ -81,8 +130,9 @@ class Test:
     @property
     def names(self) -> set[str]:
         """The words of PART that choose it: its name, or a notebook's number or title."""
-        stem = Path(self.name).name
-        return {self.name, stem, *stem.split("_", 1)}
+        path = Path(self.name)
+        stems = (path.name, ALIASES.get(self.name, path.name))
+        return {word for stem in stems for word in (str(path.with_name(stem)), stem, *stem.split("_", 1))}
 
     @property
     def place(self) -> tuple[int, bool]:

@@ -5,7 +5,7 @@
     test.py all           both at once
     test.py distributed   the notebooks that depend most on the version of torch
 
-PART=44, PART=gossip or PART="44 pages" in the environment runs all of the tests of those names, and PART=all is
+PART=gossip or PART="gossip pages" in the environment runs all of the tests of those names, and PART=all is
 `test.py all`, which also lists the duration of each test. The last line counts the tests."""
 
 import os

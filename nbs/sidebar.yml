@@ -29,37 +29,37 @@ website:
       - section: Core
         contents:
           - 00_core.ipynb
-          - 00_files.ipynb
+          - files.ipynb
           - exports.ipynb
           - console.ipynb
           - 01_config.ipynb
           - cells.ipynb
           - 02_methods.ipynb
-          - 04_signals.ipynb
-          - 05_records.ipynb
-          - 06_released.ipynb
+          - signals.ipynb
+          - records.ipynb
+          - released.ipynb
       - section: Data
         contents:
-          - data/09_damage.ipynb
+          - data/damage.ipynb
           - data/10_rscd.ipynb
           - data/11_images.ipynb
-          - data/pictures.ipynb
-          - data/twins.ipynb
+          - data/image_formats.ipynb
+          - data/duplicates.ipynb
           - data/layouts.ipynb
           - data/12_dataset.ipynb
-          - data/lettering.ipynb
+          - data/fonts.ipynb
           - data/13_partition.ipynb
           - data/windows.ipynb
           - data/readers.ipynb
           - data/14_loader.ipynb
-          - data/14_archives.ipynb
+          - data/archives.ipynb
           - data/parquet.ipynb
-          - data/15_memory.ipynb
+          - data/memory.ipynb
           - data/copying.ipynb
           - data/leases.ipynb
           - data/15_preload.ipynb
           - data/16_check.ipynb
-          - data/16_jpegs.ipynb
+          - data/jpegs.ipynb
           - data/exif.ipynb
           - data/tables.ipynb
           - data/file_names.ipynb
@@ -71,14 +71,14 @@ website:
           - data/split.ipynb
           - data/17_synthetic.ipynb
           - data/patches.ipynb
-          - data/18_stand_in.ipynb
+          - data/stand_in.ipynb
       - section: Models and optimization
         contents:
           - models/20_model.ipynb
-          - models/20_gpt.ipynb
+          - models/gpt.ipynb
           - models/21_optim.ipynb
           - models/22_loss.ipynb
-          - models/23_weights.ipynb
+          - models/weights.ipynb
       - section: Distributed engine
         contents:
           - distributed/data_parallel.ipynb
@@ -109,7 +109,7 @@ website:
           - distributed/buffers.ipynb
           - distributed/input_history.ipynb
           - distributed/ddp_interface.ipynb
-          - 07_torch_patches.ipynb
+          - torch_patches.ipynb
           - distributed/methods.ipynb
           - distributed/local_sgd.ipynb
           - distributed/several_machines.ipynb
@@ -172,19 +172,19 @@ website:
           - training/saving.ipynb
           - training/resuming.ipynb
           - training/run_summary.ipynb
-          - training/03_pauses.ipynb
+          - training/pauses.ipynb
           - training/42_checkpoint.ipynb
-          - training/43_agreement.ipynb
-          - training/43_rejoin.ipynb
-          - training/43_division.ipynb
+          - training/agreement.ipynb
+          - training/rejoin.ipynb
+          - training/batch_split.ipynb
           - training/outliers.ipynb
-          - training/doubts.ipynb
+          - training/run_warnings.ipynb
           - training/43_track.ipynb
-          - training/47_metrics.ipynb
+          - training/metrics.ipynb
       - section: Inference
         contents:
           - inference/classifier.ipynb
-          - inference/found.ipynb
+          - inference/image_search.ipynb
           - inference/ground_truth.ipynb
           - inference/export.ipynb
           - inference/mistakes.ipynb
@@ -195,18 +195,18 @@ website:
       - section: Jobs
         contents:
           - jobs/51_processes.ipynb
-          - jobs/51_stopped.ipynb
+          - jobs/stopped.ipynb
           - jobs/52_launch.ipynb
           - jobs/parameters.ipynb
           - jobs/53_netlab.ipynb
           - jobs/54_slurmlab.ipynb
           - jobs/55_sweep.ipynb
           - jobs/machines.ipynb
-          - jobs/59_progress.ipynb
+          - jobs/progress.ipynb
       - section: Benchmarks
         contents:
           - benchmarks/60_bench.ipynb
-          - benchmarks/60_steps.ipynb
+          - benchmarks/steps.ipynb
           - benchmarks/61_loaderbench.ipynb
           - benchmarks/62_wirebench.ipynb
           - benchmarks/63_netbench.ipynb
@@ -214,40 +214,40 @@ website:
           - benchmarks/66_clusterbench.ipynb
           - benchmarks/67_cost.ipynb
           - benchmarks/68_scaling.ipynb
-          - benchmarks/69_clusters.ipynb
+          - benchmarks/clusters.ipynb
           - benchmarks/language.ipynb
       - section: Analysis
         contents:
-          - analysis/69_statistics.ipynb
-          - analysis/69_words.ipynb
-          - analysis/70_runs.ipynb
-          - analysis/70_spreadsheet.ipynb
-          - analysis/71_compare.ipynb
-          - analysis/72_figures.ipynb
-          - analysis/73_race.ipynb
+          - analysis/statistics.ipynb
+          - analysis/number_format.ipynb
+          - analysis/runs.ipynb
+          - analysis/spreadsheet.ipynb
+          - analysis/compare.ipynb
+          - analysis/figures.ipynb
+          - analysis/race.ipynb
           - analysis/road_surfaces.ipynb
-          - analysis/74_best.ipynb
-          - analysis/74_mistakes.ipynb
-          - analysis/75_arms.ipynb
-          - analysis/75_prose.ipynb
-          - analysis/75_report.ipynb
-          - analysis/76_advise.ipynb
-          - analysis/77_advice.ipynb
-          - analysis/77_study.ipynb
-          - analysis/78_explore.ipynb
+          - analysis/best_method.ipynb
+          - analysis/mistakes.ipynb
+          - analysis/training_time.ipynb
+          - analysis/report_text.ipynb
+          - analysis/report.ipynb
+          - analysis/recommendation.ipynb
+          - analysis/recommendation_report.ipynb
+          - analysis/study.ipynb
+          - analysis/explore.ipynb
           - analysis/legends.ipynb
           - lab.ipynb
-          - analysis/79_quickstart.ipynb
+          - analysis/quickstart.ipynb
           - analysis/runs_method.ipynb
           - analysis/runs_results.ipynb
       - section: Interfaces and integrations
         contents:
           - 80_cli.ipynb
-          - 81_package.ipynb
-          - 82_callers.ipynb
+          - package.ipynb
+          - lightning.ipynb
           - training_loops.ipynb
-          - 82_pytorch_lightning.ipynb
-          - 83_transformers.ipynb
+          - pytorch_lightning.ipynb
+          - transformers.ipynb
       - section: JupyterLab widgets
         contents:
           - explore/topologies.ipynb

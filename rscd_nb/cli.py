@@ -624,9 +624,9 @@ def advise_command(
 
     rscd advise --runs runs --cluster runs/bench/cluster.json --target 0.97
     """
-    from rscd_nb.analysis.advice import answer_text, check_model, save_answer
-    from rscd_nb.analysis.advise import advise
-    from rscd_nb.analysis.arms import largest_setting
+    from rscd_nb.analysis.recommendation_report import answer_text, check_model, save_answer
+    from rscd_nb.analysis.recommendation import advise
+    from rscd_nb.analysis.training_time import largest_setting
     from rscd_nb.benchmarks.clusters import cluster_from
     from rscd_nb.analysis.runs import load_runs
 

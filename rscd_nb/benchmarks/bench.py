@@ -105,7 +105,7 @@ _TIMED = ("random_batch", "InScript", "set_up", "check_methods", "clock", "slowe
 
 
 def __getattr__(name: str) -> Any:
-    "Functions of `60_steps`, which were here first: they need torch, and reports, which read benches, do without."
+    "Functions of `steps`, which were here first: they need torch, and reports, which read benches, do without."
     if name in _TIMED:
         return getattr(import_module("rscd_nb.benchmarks.steps"), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -30,7 +30,7 @@ from .images import ALPHA, DAMAGED, LARGEST, SIXTEEN_BITS, SIZE
 from .layouts import not_a_folder, parquet_files
 from .parquet import write_folders
 from .partition import shortened
-from .pictures import eight_bits, open_picture
+from .image_formats import eight_bits, open_picture
 from .rscd import is_rscd, label_of
 
 # %% ../../nbs/data/16_check.ipynb #49163ff0
@@ -295,7 +295,7 @@ def contact_sheet(
     "A few images of every class, or of some classes where there are many."
     from matplotlib.figure import Figure
 
-    from rscd_nb.data.lettering import drawn
+    from rscd_nb.data.fonts import drawn
 
     names, options = drawn(data.classes)
     images, rng, n = data.splits[split], np.random.default_rng(seed), len(data.classes)

@@ -21,10 +21,10 @@ from loguru import logger
 from ..core import UserError
 from .class_names import ALL
 from .dataset import for_all_files, opener_in, photographs_among, visible_entries, walk_files
+from .duplicates import stem_of
 from .file_names import split_named, split_of
 from .images import CONVERTIBLE, Look, is_named_image
 from .labels import counted, listed
-from .twins import stem_of
 
 # %% ../../nbs/data/class_folders.ipynb #929929bc
 def subfolders(folder: Path) -> list[str]:

@@ -43,7 +43,7 @@ from ..core import Lock, UserError, cores, own_folder, stop_if_asked, write_atom
 from .images import CONVERTIBLE, UNREAD, Look, inspect, is_named_image
 from .layouts import not_a_folder, what_is_there
 from .rscd import CLASSES, is_rscd, label_of
-from .twins import Opener, camera_twins
+from .duplicates import Opener, camera_twins
 
 # %% ../../nbs/data/12_dataset.ipynb #0534ea16
 SPLITS = ("train", "val", "test")

@@ -18,7 +18,7 @@ from typing import Any
 
 from PIL import Image, UnidentifiedImageError
 
-from .pictures import is_raw, raw_preview, register_heic
+from .image_formats import is_raw, raw_preview, register_heic
 
 # %% ../../nbs/data/exif.ipynb #38cbcbad
 _IN_NAME = re.compile(

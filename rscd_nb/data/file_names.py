@@ -14,7 +14,7 @@ from urllib.parse import unquote
 
 from ..core import UserError
 from .dataset import NAMES
-from .twins import stem_of
+from .duplicates import stem_of
 
 # %% ../../nbs/data/file_names.ipynb #ea1b6cf7
 _SIDECARS = (".txt", ".xml", ".json", ".csv", ".xmp", ".aae", ".mov", ".mp4")  # share the stem of an image

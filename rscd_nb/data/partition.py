@@ -147,7 +147,7 @@ def draw_partition(
     "Heat map of the images of each class that each worker has."
     from matplotlib.figure import Figure
 
-    from rscd_nb.data.lettering import drawn
+    from rscd_nb.data.fonts import drawn
 
     (*names, shown), options = drawn([*classes, title])
     title = title if shown == title else "".join(c if c.isascii() else "?" for c in title)

@@ -32,12 +32,12 @@ from rscd_nb.data.class_folders import (
     top_folder,
 )
 from .dataset import for_all_files, once_per_node, opener_in, photographs_among, splits_among
+from .duplicates import stem_of
 from .exif import read_taken
 from .file_names import split_named, split_of
 from .images import CONVERTIBLE, Look, inspect, is_named_image
 from .labels import Labels, counted, listed, read_labels
 from .sequences import choose_validation
-from .twins import stem_of
 
 # %% ../../nbs/data/split.ipynb #0b832e16
 def _from_folders(home: Path, wanted: Sequence[str], splits: Sequence[str]) -> Labels:  # raises UserError

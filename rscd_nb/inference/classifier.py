@@ -25,6 +25,7 @@ from torchvision.transforms.v2 import functional as F
 from ..config import TrainConfig
 from ..core import UserError, cores, expand, nearest
 from ..data.dataset import Split
+from ..data.image_formats import eight_bits, open_picture
 from ..data.images import CONVERTIBLE, is_named_image, look_into
 from rscd_nb.data.loader import (
     MEAN,
@@ -37,7 +38,6 @@ from rscd_nb.data.loader import (
     centre_window,
     loader_class,
 )
-from ..data.pictures import eight_bits, open_picture
 from ..distributed.process_group import pick_device
 from ..training.checkpoint import load_model
 from ..training.outliers import is_outlier, traits_of

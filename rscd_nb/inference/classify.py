@@ -21,8 +21,8 @@ from tqdm import tqdm
 from ..core import UserError, check_folder, replacing, write_atomic, writing
 from ..data.exif import read_taken
 from .classifier import Answer, load_classifier
-from .found import find_photographs
 from .ground_truth import class_folder, ground_truth
+from .image_search import find_photographs
 from .mistakes import Mistake, by_pair, mistakes_sheet, names_not_drawn
 from .photo_map import PhotoMap
 from .workbook import MOST_ROWS, Cell, workbook

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from matplotlib.figure import Figure
 
 from ..data.check import decoded
-from ..data.lettering import drawn, numbered
+from ..data.fonts import drawn, numbered
 from ..data.partition import shortened
 
 # %% ../../nbs/inference/mistakes.ipynb #5e2aa07a

@@ -21,7 +21,7 @@ from PIL import Image, ImageOps
 
 from ..core import cores, write_atomic, writing
 from ..data.exif import Taken, read_taken
-from ..data.pictures import open_picture
+from ..data.image_formats import open_picture
 from ..files import project_folder
 from .classifier import Answer
 

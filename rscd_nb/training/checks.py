@@ -31,7 +31,7 @@ from ..data.preload import preload
 from ..distributed.process_group import pick_device
 from ..models.model import find_model, make_model
 from ..models.weights import load_weights
-from .division import check_division
+from .batch_split import check_division
 from .own_files import code_files
 
 # %% ../../nbs/training/checks.ipynb #6099203d

@@ -26,10 +26,10 @@ from ..models.model import make_model
 from ..models.weights import load_weights
 from .checkpoint import images_of
 from .checks import check_ranks_agree, make_run_dir, plan
-from .doubts import doubts_about_copies
 from .own_files import forget_edited_modules, keep_files
 from .pauses import Stopwatch
 from .run_summary import log_plan
+from .run_warnings import doubts_about_copies
 from .same_run import check_same_run, finished_record
 from .track import Tracker, provenance
 

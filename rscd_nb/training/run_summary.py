@@ -22,7 +22,7 @@ from ..data.synthetic import recipe_of
 from ..distributed.process_group import World
 from ..models.model import make_model
 from .checks import Plan, allows_uneven_batches
-from .doubts import accuracy_by_class, doubts_about_classes
+from .run_warnings import accuracy_by_class, doubts_about_classes
 
 # %% ../../nbs/training/run_summary.ipynb #b23e8175
 def log_plan(cfg: Config, checked: Plan, world: World) -> None:

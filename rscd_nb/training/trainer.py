@@ -18,8 +18,8 @@ from ..data.partition import partition
 from ..distributed.process_group import raise_on_all_ranks
 from ..models.loss import make_criteria
 from ..models.model import make_model
+from .batch_split import images_of_workers, of_machines
 from .checkpoint import drop_checkpoints, save_model
-from .division import images_of_workers, of_machines
 from .evaluation import evaluate
 from .loaders import Loaders, gather_bad_images, local_shards, make_loaders
 from .metrics import is_data_bound

@@ -16,7 +16,7 @@ ROOT = Path(__file__).resolve().parents[2]
 COPY = 'git ls-files -z --cached --others --exclude-standard | xargs -0 cp --parents -t "$0"; cd "$0"; git init -q'
 # Of nbdev, Quarto and widgets.
 MARKERS = re.compile(r"`?\{python\}|^:::|\{fig-alt=|\{\.btn|^#\| |\{\{<|VBox\(|output-file:", re.M)
-EXPLAINS_MARKERS = "prose.html"
+EXPLAINS_MARKERS = "report_text.html"
 ELSEWHERE = re.compile(r"(https?:)?//")
 IN_STYLES = re.compile(r"""(?:@import\s*|url\()["']?((?:https?:)?//[^"')]+)""")  # what a style sheet loads
 

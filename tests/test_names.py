@@ -1,0 +1,27 @@
+"""A notebook is named as its module, without a number."""
+
+import re
+import unittest
+
+import lint
+import suite
+
+
+class Names(unittest.TestCase):
+    """Only files that are exempt from the linter have a number before the name."""
+
+    def test_notebooks_are_named_as_their_modules(self):
+        exempt = lint.exempt_files()
+        for file in {test.file for test in suite.all_tests() if test.file.endswith(".ipynb")}:
+            name = re.sub(r"/\d+_", "/", file) if file in exempt else file
+            with self.subTest(file):
+                self.assertNotRegex(name, r"/\d")
+                if found := re.search(r'"#\| default_exp ([\w.]+)', (suite.ROOT / file).read_text()):
+                    module = found[1].replace("__init__", "package")  # nbdev skips files that begin with "_"
+                    self.assertEqual(name, f"nbs/{module.replace('.', '/')}.ipynb")
+
+    def test_part_takes_earlier_names(self):
+        self.assertLessEqual(set(suite.ALIASES), {test.name for test in suite.all_tests()})
+        for part in ("number_format", "words", "69", "69_words", "nbs/analysis/69_words.ipynb"):
+            with self.subTest(part):
+                self.assertIn("analysis/number_format", [test.name for test in suite.tests_named(part)])
