@@ -77,6 +77,7 @@ website:
           - models/20_model.ipynb
           - models/gpt.ipynb
           - models/21_optim.ipynb
+          - models/global_adam.ipynb
           - models/22_loss.ipynb
           - models/weights.ipynb
       - section: Distributed engine

@@ -18,10 +18,8 @@ from torch.optim.lr_scheduler import LambdaLR
 
 from ..config import SHARED, TrainConfig
 from ..distributed.devices import is_gpu
-from ..released import released_names
+from .global_adam import GlobalAdam
 from ..torch_patches import skip_graph_check
-
-__getattr__ = released_names(__name__)  # GlobalAdam
 
 skip_graph_check(AccumAdam, AccumAdamW)
 
@@ -262,8 +260,7 @@ def make_optimizer(
     groups = [group for group in groups if group["params"]]
     lr, betas = cfg.lr * lr_scale(cfg, alone), (0.9, cfg.beta2)
     if cfg.second_moment == "global":
-        archived = released_names("rscd_nb.models.optim")
-        return archived("GlobalAdam")(groups, alone, lr, betas, decoupled=cfg.optimizer == "adamw")
+        return GlobalAdam(groups, alone, lr, betas, decoupled=cfg.optimizer == "adamw")
     rule = {"decoupled": cfg.optimizer == "adamw", "mixed": cfg.first_moment == "mixed"}
     if cfg.second_moment == "sketched":
         return SketchedAdam(groups, lr, betas, names={p: name for name, p in named}, **rule)
