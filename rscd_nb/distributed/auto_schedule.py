@@ -16,6 +16,7 @@ from rscd_nb.methods import suited_outer_step
 # %% ../../nbs/distributed/auto_schedule.ipynb #e9c0666f
 MAX_INTERVAL, MAX_OVERLAP = 64, 8  # steps; beyond them training waits, rather than lose more accuracy
 _LOAD = 0.9  # fraction of the bandwidth to use
+_BEFORE_UPDATE = 0.8  # fraction of a step in which a message must arrive to be mixed in that step
 _DEVIATIONS = 5  # of the step time, by which replicas may drift apart without waiting
 
 
@@ -36,7 +37,7 @@ class Conditions:
 def choose_schedule(conditions: Conditions, weights: int, compression: str) -> Schedule:
     "The schedule for sending so many weights in each interval, with at least the bits of `compression`."
     step, latency, transfer = conditions.step, conditions.latency, conditions.transfer(weights, compression)
-    if transfer + latency <= _LOAD * step:
+    if transfer + latency <= _BEFORE_UPDATE * step:
         return Schedule(1, 1, compression)
     interval = min(max(2, math.ceil(transfer / step / _LOAD)), MAX_INTERVAL)
     transit = latency + transfer / interval + _DEVIATIONS * conditions.jitter

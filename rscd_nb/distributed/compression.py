@@ -207,10 +207,11 @@ class Bf16(Wire):
 
 # %% ../../nbs/distributed/compression.ipynb #49965938
 class _Kernels(NamedTuple):
-    "`encode_in_operations` and `mix_in_operations`, each compiled into one pass over memory."
+    "`encode_in_operations`, `mix_in_operations` and `add`, each compiled into one pass over memory."
 
     encode: Callable
     mix: Callable
+    add: Callable
 
 
 @cache
@@ -333,6 +334,8 @@ class Quantized(Wire):
     @torch.no_grad()
     def add(self, total: Tensor, message: Tensor, share: float) -> None:
         codes, scales = self._parts(message)
+        if total.device.type == "cpu" and (kernels := self._cpu_kernels()):
+            return kernels.add(_rows(total), codes.numpy(), _bits_of(scales), np.float32(share))
         if total.device.type != "cpu" and type(self).mix_in_operations is Quantized.mix_in_operations:
             for at in chunks(total):
                 rows = _blocks(at)
@@ -368,9 +371,9 @@ class Quantized(Wire):
 # %% ../../nbs/distributed/compression.ipynb #10af254f
 def _compiled(bits: int, middle: float, levels: int | None) -> _Kernels:
     "The kernels of a format. numba, which compiles them, is imported at their first use."
-    from rscd_nb.distributed.kernels import encoder, mixer
+    from rscd_nb.distributed.kernels import adder, encoder, mixer
 
-    return _Kernels(encoder(BLOCK, bits, middle, levels), mixer(BLOCK, bits, middle))
+    return _Kernels(encoder(BLOCK, bits, middle, levels), mixer(BLOCK, bits, middle), adder(BLOCK, bits, middle))
 
 # %% ../../nbs/distributed/compression.ipynb #120b0860
 class _Linear(Quantized):

@@ -121,3 +121,19 @@ def mixer(
                     own[i] += share * (other[i] - ref[i])
 
     return _njit(mix, block, bits)
+
+# %% ../../nbs/distributed/kernels.ipynb #f0c5d78a
+@cache
+def adder(block: int, bits: int, middle: float) -> Callable:  # called with a total, codes, scales, and the share to add
+    "A compiled `add`, which decodes a message into a sum."
+    places, width, mask, centre = 8 // bits, block * bits // 8, i32(2**bits - 1), f32(middle)
+
+    def add(total: np.ndarray, codes: np.ndarray, scales: np.ndarray, share: np.float32) -> None:
+        for b in range(len(scales)):
+            row, packed, scale = total[b], codes[b], positive(scales[b])
+            for k in range(places):
+                for j in range(width):
+                    c = i32((i32(packed[j]) >> i32(bits * k)) & mask)
+                    row[k * width + j] += share * ((f32(c) - centre) * scale)
+
+    return _njit(add, block, bits)

@@ -46,6 +46,7 @@ class LocalReplica:
 
     topology: Topology  # set by `arrange`
     wire_class: type[Wire]  # likewise
+    noise_budget: int | None = None  # see `GradientNoise`
 
     def __init__(
         self,
@@ -59,7 +60,7 @@ class LocalReplica:
         self.weights = list(shared_parameters(module).values())  # at the latest forward pass
         self.buckets: list[GossipBucket] = []
         self.layers = LayerBuckets(module)
-        self.noise = GradientNoise(workers.models)
+        self.noise = GradientNoise(workers.models, self.noise_budget)
         self.bytes_sent = 0
         is_timed = workers.world.mailbox is None and not options.is_auto
         self.advisor = WaitAdvisor(workers.device, workers.rank, workers.size if is_timed else 1)
@@ -101,7 +102,7 @@ class LocalReplica:
         "If machines gossip, have the workers of each share one model. All workers call it together."
         if machines:
             machine = self.workers.join_machine(machines)
-            self.noise = GradientNoise(len(machines))
+            self.noise = GradientNoise(len(machines), self.noise_budget)
             for p in () if are_equal else shared_parameters(self.module).values():
                 machine.pass_on(p.detach())
 

@@ -19,7 +19,7 @@ from .devices import is_gpu
 from .sampling import Sampler, run_limit, runs_of
 
 # %% ../../nbs/distributed/noise.ipynb #9bcd61e9
-_SAMPLE = 1024  # places of a weight
+_SAMPLE, _LEAST = 1024, 64  # sampled elements of each parameter; with a budget, at least
 _MEAN, _RATIO = 0.9, 0.95  # how long the mean gradient, and the products with it, are remembered
 
 
@@ -32,13 +32,14 @@ def _places(size: int) -> Tensor:  # (_SAMPLE,)
 class _GradientSampler:
     "Samples of gradients, scaled to have their expected squared length."
 
-    def __init__(self, sizes: list[int], device: torch.device) -> None:
-        self.sizes, self._sampler = sizes, Sampler([_places(size) for size in sizes], device)
-        self._scales = torch.tensor([[(size / _SAMPLE) ** 0.5] for size in sizes], dtype=torch.float32, device=device)
+    def __init__(self, sizes: list[int], device: torch.device, budget: int | None = None) -> None:
+        count = min(max(budget // len(sizes), _LEAST), _SAMPLE) if budget else _SAMPLE
+        self.sizes, self._sampler = sizes, Sampler([_places(size)[:count] for size in sizes], device)
+        self._scales = torch.tensor([[(size / count) ** 0.5] for size in sizes], dtype=torch.float32, device=device)
 
-    def __call__(self, weights: Sequence[Tensor]) -> Tensor:  # (weights, _SAMPLE); zeros without a dense gradient
+    def __call__(self, weights: Sequence[Tensor]) -> Tensor:  # (weights, samples); zeros without a dense gradient
         gradients = [None if p.grad is None or p.grad.is_sparse else p.grad for p in weights]
-        return self._sampler(gradients).view(-1, _SAMPLE).mul_(self._scales)
+        return self._sampler(gradients).view(len(weights), -1).mul_(self._scales)
 
 
 class GradientNoise:
@@ -47,10 +48,11 @@ class GradientNoise:
     def __init__(
         self,
         workers: int,  # whose mean it is
+        budget: int | None = None,  # sampled elements of the whole model, about; None: no limit
     ) -> None:
-        self.workers = workers
+        self.workers, self._budget = workers, budget
         self.steps = 0  # in which gradients were seen
-        self.mean: Tensor | None = None  # (weights, _SAMPLE), of sampled gradients
+        self.mean: Tensor | None = None  # (weights, samples), of sampled gradients
         self.products: Tensor | None = None  # (2,), of the gradient with that mean, and with itself
         self._sampler: _GradientSampler | None = None
         self._kept: Tensor | None = None  # computed once for each observation
@@ -65,7 +67,7 @@ class GradientNoise:
         weights = [p for p in weights if p.numel()]
         sizes = [p.numel() for p in weights]
         if self._sampler is None or self._sampler.sizes != sizes:
-            self._sampler = _GradientSampler(sizes, weights[0].device)
+            self._sampler = _GradientSampler(sizes, weights[0].device, self._budget)
         gradients, self._kept = self._sampler(weights), None
         if loss_scale is not None:
             gradients /= loss_scale
@@ -130,20 +132,24 @@ def _squares(optimizer: Optimizer, weights: set[int]) -> dict[tuple[float, float
     "The squares of these weights, given by id. The keys are their decay and the L2 penalty."
     found = defaultdict(list)
     for group in optimizer.param_groups:
-        held = [p for p in group["params"] if id(p) in weights and p.grad is not None and not p.grad.is_sparse]
-        states = [optimizer.state.get(p, {}) for p in held]
+        held = [(p, g) for p in group["params"] if id(p) in weights and (g := p.grad) is not None and not g.is_sparse]
         for name, decay_of in _MEMORIES.items():
-            rows = [(state[name], p.grad, p) for p, state in zip(held, states) if isinstance(state.get(name), Tensor)]
-            if rows and (decay := decay_of(group)):
-                found[decay, _penalty(optimizer, group)] += rows
+            if decay := decay_of(group):
+                rows = [(optimizer.state.get(p, {}).get(name), g, p) for p, g in held]
+                if rows := [row for row in rows if isinstance(row[0], Tensor)]:
+                    found[decay, _penalty(optimizer, group)] += rows
     return found
 
 
 def _subtract_on_cpu(rows: list[_Row], factor: float, penalty: float, scale: Tensor | None) -> None:
     "Subtract a multiple of the squared gradients, in one pass over memory."
-    for squares, gradient, p in reversed(rows):  # the optimizer begins with what is still in the cache
-        if penalty:
-            gradient = gradient.add(p if scale is None else p * scale, alpha=penalty)
+    rows = rows[::-1]  # the optimizer begins with what is still in the cache
+    if not penalty:
+        moments, gradients, _ = map(list, zip(*rows))
+        torch._foreach_addcmul_(moments, gradients, gradients, value=-factor)
+        return
+    for squares, gradient, p in rows:
+        gradient = gradient.add(p if scale is None else p * scale, alpha=penalty)
         squares.addcmul_(gradient, gradient, value=-factor)
 
 

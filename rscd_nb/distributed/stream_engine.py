@@ -62,6 +62,7 @@ class _StreamReplica(GossipEngine):
     "A replica whose buckets have streams."
 
     mixing_keeps_mean = False
+    noise_budget = 2**14
 
     def check_compression(self) -> None:  # raises UserError
         self.options.check_stream()
