@@ -16,9 +16,8 @@ from ..core import UserError
 from .bucket import GossipBucket, fill_buckets
 from .compression import Wire, encode_change, in_chunks
 from .data_parallel import GossipDataParallel
-from .engine import GossipEngine
+from .engine import GossipEngine, outer_step
 from .options import GossipOptions
-from .schedule import outer_step
 
 # %% ../../nbs/distributed/local_sgd.ipynb #3a2162c6
 class DiLoCoEngine(GossipEngine):

@@ -8,7 +8,7 @@ __all__ = []
 # %% ../../nbs/distributed/loop_monitor.ipynb #a4be944b
 import itertools
 import weakref
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
 from functools import cache, partial
 from multiprocessing.util import Finalize
@@ -16,6 +16,7 @@ from typing import Any
 from weakref import WeakMethod
 
 import torch
+from fastcore.basics import patch
 from loguru import logger
 from torch import Tensor, nn
 from torch.distributed import DistError, PrefixStore
@@ -24,30 +25,27 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 from ..core import UserError
-from .bucket import GossipBucket, SharedMoment
+from .bucket import GossipBucket
 from .buffers import Buffers, LatestInputs
 from .engine import GossipEngine
-from .loop_check import GradientSharing, optimizers_of, shares_moment
+from .loaded_weights import LoadedWeights
+from .loop_check import GradientSharing, shares_moment
 from .noise import remembers_squares
+from .optimizer_buckets import OptimizerBuckets, weights_of
 from .process_group import Lookout
-from .replicas import checksum, shared_buffers, shared_parameters, trained_parameters
+from .replicas import shared_parameters, trained_parameters
 from .transport import backend_for
 from ..torch_patches import NextCall, hooked_steps, watch_scalers, wrap_clipping, wrap_scaler_step
 
 # %% ../../nbs/distributed/loop_monitor.ipynb #97ee005b
 _SMALL, _SELDOM = 2**18, 32  # weights and backward passes: their mean costs as much as a step of DDP
-_SAMPLE = 1024  # elements of a weight that show whether it was loaded
 _numbers = itertools.count()
 _monitors: weakref.WeakValueDictionary[int, "LoopMonitor"] = weakref.WeakValueDictionary()  # in the order of making
 
 
 def _monitors_of(optimizer: Optimizer) -> list["LoopMonitor"]:
     "The monitors of the models whose weights an optimizer steps, in the same order on all workers."
-    return [monitor for _, monitor in sorted(_monitors.items()) if monitor.is_trained_by(optimizer)]
-
-
-def _weights_of(optimizer: Optimizer) -> Iterator[Tensor]:
-    return (p for group in optimizer.param_groups for p in group["params"])
+    return [monitor for _, monitor in sorted(_monitors.items()) if monitor.optimizers.is_trained_by(optimizer)]
 
 
 def _call(method: WeakMethod) -> None:
@@ -68,7 +66,7 @@ def _weights_loaded(module: nn.Module, incompatible_keys: Any) -> None:
     "Remember that a wrapped module was given other weights: its peers remember the old ones."
     for monitor in _monitors.values():
         if monitor.model.module is module:
-            monitor.has_new_weights = True
+            monitor.loaded.has_new_weights = True
 
 # %% ../../nbs/distributed/loop_monitor.ipynb #055a78f3
 def _apply_deferred(buckets: list[GossipBucket]) -> None:
@@ -109,8 +107,8 @@ class _Step(dict):
                 step.end()
             own = []
         self.is_torchs = functions[len(own)].__module__.startswith("torch.optim.")
-        around = {id(p) for step in self.running.values() for p in _weights_of(step.optimizer)}
-        self.is_outermost = not around or around.isdisjoint(map(id, _weights_of(optimizer)))
+        around = {id(p) for step in self.running.values() for p in weights_of(step.optimizer)}
+        self.is_outermost = not around or around.isdisjoint(map(id, weights_of(optimizer)))
         self.running[id(self)] = self
 
     def end(self) -> None:
@@ -169,20 +167,16 @@ class LoopMonitor:
         self._engine: GossipEngine = model.engine
         self._workers, self._buckets = self._engine.workers, self._engine.buckets
         self.is_averaged = False  # True inside `with model.averaged()`
-        self._stepped_by: weakref.WeakKeyDictionary = weakref.WeakKeyDictionary()  # optimizer -> ids, buckets
-        self._strangers: weakref.WeakKeyDictionary = weakref.WeakKeyDictionary()  # other models' optimizer -> its size
+        self.optimizers, self.loaded = OptimizerBuckets(self._engine), LoadedWeights(self._engine)
         self._evaluated = 0  # backward passes before the latest evaluation
         self._without_gradients = 0  # likewise, before the latest forward pass under no_grad
-        self._has_loaded_alone = self._has_told_of_loading = False
         self._is_within_step = False  # between a forward pass and its update
         self.exchanged_for = 0  # steps of optimizers
         self._stepped: list[list[GossipBucket]] = []  # by one optimizer or several in turn, after the last forward pass
         self._late: list[GossipBucket] = []  # to be sent when the next forward pass begins
         self._is_new_turn = self._is_corrected = self._has_notified = False
-        self.has_new_weights = self.has_new_state = False  # loaded since the last step
         self.latest_inputs = LatestInputs(model.module, self._workers.size)
         self.buffers = Buffers(model.module, self._workers, model.broadcast_buffers)
-        self._start: int | None = None  # checksum of the weights that all were given when the model was wrapped
         share_weights, check_start, called_directly = (
             partial(_call, WeakMethod(method))
             for method in (self._share_weights, self._check_start, self._called_directly)
@@ -207,433 +201,359 @@ class LoopMonitor:
             self._lookout = Lookout(workers.world, store, workers.timeout, self._progress)
             Finalize(model, self._lookout.stop, exitpriority=-1)  # after the last messages
 
+    def _check_start(self) -> None:
+        self.loaded.check_start(self.buffers.are_shared)
+
     def _progress(self) -> int:
         "A number that is smaller on a worker for whose message another waits."
         return self.gradients.passes + self._idle_steps + sum(b.steps + b.rounds for b in self._buckets)
 
-    # steps
+# %% ../../nbs/distributed/loop_monitor.ipynb #df1b86e8
+@patch
+def check_step(self: LoopMonitor, optimizer: Optimizer) -> None:
+    "See whether gossip fits an optimizer and its gradients, before its step."
+    self.gradients.begin_step(optimizer)
 
-    def check_step(self, optimizer: Optimizer) -> None:
-        "See whether gossip fits an optimizer and its gradients, before its step."
-        self.gradients.begin_step(optimizer)
 
-    def begin_step(self, optimizer: Optimizer) -> None:
-        "Mix in what has arrived, before an optimizer steps."
-        if self.is_averaged:
-            raise UserError("an optimizer steps inside `with model.averaged()`; move the step out of that block.")
-        if self._workers.machine and not self.model.require_backward_grad_sync:
-            raise UserError(
-                "an optimizer steps inside `no_sync()`, but the workers of a machine take the same steps; "
-                "move the step out of that block, or set between='workers'."
-            )
-        self._is_corrected = False
-        if self.gradients.are_averaged:
-            return
-        with self._workers.communication():
-            self._notify_join()
-            self.send_late()
-            if self._is_new_turn:  # the forward pass was in eval mode, or bypassed the wrapper
-                self._finish_rounds()
-            if self.was_replaced and self._buckets and self._have_all_loaded():
-                for bucket in self._buckets:
-                    self._remember_weights(bucket)
-            buckets = self._buckets_of(optimizer)
-            self.has_new_weights = self.has_new_state = False
-            _apply_deferred(buckets)
-            self._engine.before_update(buckets, self.model.require_backward_grad_sync)
-
-    def end_step(self, optimizer: Optimizer) -> None:
-        "Send the new weights, after an optimizer has stepped them."
-        self.gradients.cycle.step()
-        self.exchanged_for += 1
-        self._is_within_step = False
-        self._watch_module()
-        if self.model.require_backward_grad_sync and not self.gradients.are_averaged:
-            with self._workers.communication():
-                buckets = self._buckets_of(optimizer)
-                self._stepped = [*(() if self._is_new_turn else self._stepped), buckets]
-                self._is_new_turn = False
-                self._send(buckets)
-
-    def _notify_join(self, is_early: bool = False) -> None:
-        "Tell workers without batches of a step, once."
-        if not self._has_notified:
-            Join.notify_join_context(self.model)
-        self._has_notified = is_early
-
-    def _exchange_without_update(self) -> None:
-        "Do what the others do in a step that this worker has left out."
-        if self.is_averaged:
-            return
-        with self._workers.communication():
-            self.send_late()
-            for buckets in self._stepped:
-                self._notify_join()
-                with _deferred([bucket for bucket in buckets if bucket.is_sent_late]):
-                    self._engine.before_update(buckets, has_gradients=False)
-                    self._engine.after_update(buckets)
-
-    def _send(self, buckets: list[GossipBucket]) -> None:
-        "Start the exchange of the buckets whose phase has come, at once or when the loop has changed their weights."
-        due = [bucket for bucket in buckets if self._engine.algorithm.is_due(bucket)]
-        for bucket in due:
-            if self._uses_nccl:  # all ranks must launch in one order, and only some may have seen a change
-                bucket.is_sent_late = False
-            elif bucket.is_sent_late:
-                bucket.note_weights()
-                self._late.append(bucket)
-        self._engine.after_update([bucket for bucket in due if not bucket.is_sent_late])
-
-    def send_late(self) -> None:
-        "Start the exchanges that waited for the loop to change weights."
-        if self._late:
-            for bucket in self._late:
-                bucket.is_sent_late = bucket.is_changed(is_training=True)
-            late, self._late = self._late, []
-            with self._workers.communication():
-                self._engine.after_update(late)
-
-    def _finish_rounds(self) -> None:
-        "Run the remaining gossip rounds, which needs all workers. Weights that the loop has set stay until the update."
-        if unfinished := [bucket for bucket in self._buckets if bucket.rounds_left]:
-            may_mix = self.allows_mixing()
-            with self._workers.communication(), _deferred([b for b in unfinished if b.is_sent_late or not may_mix]):
-                self._engine.finish_rounds(unfinished)
-
-    def meet(self, call: str) -> None:
-        "Wait for the others at a call. Who has left out the latest steps exchanges as often as they did."
+@patch
+def begin_step(self: LoopMonitor, optimizer: Optimizer) -> None:
+    "Mix in what has arrived, before an optimizer steps."
+    if self.is_averaged:
+        raise UserError("an optimizer steps inside `with model.averaged()`; move the step out of that block.")
+    if self._workers.machine and not self.model.require_backward_grad_sync:
+        raise UserError(
+            "an optimizer steps inside `no_sync()`, but the workers of a machine take the same steps; "
+            "move the step out of that block, or set between='workers'."
+        )
+    self._is_corrected = False
+    if self.gradients.are_averaged:
+        return
+    with self._workers.communication():
+        self._notify_join()
         self.send_late()
-        everyone = self._workers.meet(call, [bucket.steps for bucket in self._buckets], self._finish_rounds)
-        most = [max(steps) for steps in zip(*everyone)]
-        with self._workers.communication():
-            while behind := [bucket for bucket, steps in zip(self._buckets, most) if bucket.steps < steps]:
-                self._engine.before_update(behind, has_gradients=False)  # step by step, as the others sent them
-                self._engine.after_update(behind)
-                self._finish_rounds()
-                self.gradients.cycle.forward()  # the next forward pass must not catch up again
-
-    # forward passes
-
-    def before_forward(self) -> None:
-        "Catch up with the peers, and prepare for a backward pass or an evaluation."
-        self._direct_call.stop()
-        if self._lookout and self.gradients.passes:  # a copy of the model that is not trained needs none
-            self._lookout.start()
-            self._lookout = None
-        self.buffers.exchange(self.gradients.passes)
-        if not torch.is_grad_enabled():
-            if not self._workers.machine:
-                self.model.finish_pending()
-            return self._begin_evaluation(self.model.training)
-        is_synced, self._is_within_step = self.model.require_backward_grad_sync, True
-        if self._workers.size > 1:
-            self.gradients.may_end_early = self.model._join_config.enable
-            if self.gradients.are_averaged and is_synced:
-                Join.notify_join_context(self.model)
-            self._engine.weights = list(shared_parameters(self.model.module).values())
-            self.gradients.before_forward([p for p in self._engine.weights if p.requires_grad], is_synced)
-        if is_synced and not self.gradients.are_averaged:
-            if self.gradients.cycle.forward():
-                self._exchange_without_update()
-            self._is_new_turn = True
-            if self.gradients.may_end_early and self.gradients.compares_next:  # who has ended must say so first
-                self._notify_join(is_early=True)
-        self.send_late()
-        if self.model.training and any(bucket.rounds_left for bucket in self._buckets):
-            self._notify_join(is_early=True)  # workers without batches take part in these rounds
+        if self._is_new_turn:  # the forward pass was in eval mode, or bypassed the wrapper
             self._finish_rounds()
-
-    def allows_mixing(self) -> bool:
-        "Tell whether pending messages belong to the present weights; look first whether the loop has changed those."
-        if self.was_replaced or self.is_averaged:
-            return False
-        self.note_changes(torch.is_grad_enabled())
-        return True
-
-    def after_forward(self, args: Any, kwargs: Any) -> None:
-        "Tell what the model has done to its buffers from what the loop will do."
-        self.buffers.note()
-        if torch.is_grad_enabled():
-            self.latest_inputs.keep(args, kwargs)
-
-    def note_changes(self, is_training: bool) -> None:
-        "Look whether the loop has changed weights after the optimizer's step."
-        for bucket in self._buckets:
-            if bucket.pending and not bucket.is_sent_late:
-                bucket.is_sent_late = bucket.is_changed(is_training)
-
-    # weights that the script loads
-
-    @property
-    def was_replaced(self) -> bool:
-        "True if what is pending belongs to weights that are gone."
-        return self.has_new_weights and not self.has_new_state
-
-    def _have_all_loaded(self) -> bool:
-        "Tell whether all workers have loaded weights. One alone may have, to evaluate a moving average."
-        wait = 1.0 if self._has_loaded_alone else min(10.0, self._workers.timeout / 8)
-        self._has_loaded_alone = not self._workers.all_ranks_reached("load", self.gradients.passes, 0, wait)
-        if self._has_loaded_alone and not self._has_told_of_loading:
-            self._has_told_of_loading = True
-            logger.warning(
-                f"rank {self._workers.rank} called load_state_dict() and other ranks did not, so its weights are "
-                "averaged with theirs; to resume from a checkpoint, load it on every rank"
-            )
-        return not self._has_loaded_alone
-
-    def note_start(self) -> None:
-        "Remember the weights that all workers have now."
-        self._start = checksum(shared_parameters(self.model.module).values(), _SAMPLE)
-
-    def _check_start(self) -> None:
-        "Give all workers the weights that only some have loaded since `note_start`, and their first gradient."
-        if self._start is None:
-            return
-        module, workers = self.model.module, self._workers
-        now = workers.meet("backward()", checksum(shared_parameters(module).values(), _SAMPLE))
-        if len(set(now)) == 1:
-            return
-        said = "the ranks changed their weights in different ways after the model was wrapped, and these are averaged"
-        if self._start in now:
-            source = next(rank for rank, theirs in enumerate(now) if theirs != self._start)
-            said = f"rank {source} changed its weights after the model was wrapped; they were broadcast to all ranks"
-            with workers.communication():
-                tensors = shared_parameters(module) | (shared_buffers(module) if self.buffers.are_shared else {})
-                workers.synchronize([tensor.data for tensor in tensors.values()], source)
-                for p in trained_parameters(module):
-                    workers.broadcast(torch.zeros_like(p) if p.grad is None or p.grad.is_sparse else p.grad, source)
-        if workers.rank == 0:
-            logger.warning(f"{said}; load initial weights before wrapping the model")
-
-    # evaluation
-
-    def _watch_module(self) -> None:
-        "Be told if the module is called without its wrapper, until the next forward pass."
-        if not (self.gradients.are_averaged or self._is_within_step):
-            self._direct_call.start()
-
-    def _called_directly(self) -> None:
-        "Take a call of the module, or of a part of it, for one of the wrapper if it begins an evaluation."
-        if torch.is_grad_enabled():
-            self._is_new_turn = True
-        elif self._workers.are_connected:
-            self._begin_evaluation(self.model.module.training, max(self.gradients.cycle.counts, default=1))
-
-    def _begin_evaluation(
-        self,
-        is_training: bool,  # the mode of what is called
-        every: int = 1,  # backward passes between two calls that are part of the training
-    ) -> None:
-        "Have all workers evaluate their mean, if all evaluate now, as they did the time before."
-        now, before = self.gradients.passes, self._evaluated
-        is_part_of_training = self._is_within_step or (is_training and now - self._without_gradients <= every)
-        self._without_gradients = now
-        if is_part_of_training:  # such as a teacher's pass
-            return
-        steps_since_average = now - before  # counted in backward passes
-        if steps_since_average <= 3 or self.gradients.are_averaged or self.is_averaged or not self._buckets:
-            return
-        is_cheap = sum(len(bucket.flat) for bucket in self._buckets) < _SMALL or steps_since_average >= _SELDOM
-        if not is_cheap:
-            return
-        self._evaluated, are_together = now, False
-        with suppress(DistError):  # the store has ended with rank 0, and this worker evaluates alone
-            self.buffers.exchange(now)
-            are_together = self._workers.all_ranks_reached(
-                "evaluate", now, before, self.gradients.time_to_meet, self.was_replaced
-            )
-        if are_together:
-            self.buffers.exchange(now, is_due=True)
-            self._take_mean()
-
-    def _take_mean(self) -> None:
-        "Replace the weights by their mean for good, unless all workers have just loaded the same."
-        weights = trained_parameters(self.model.module)
-        with self._workers.communication():
-            if self.was_replaced and self._workers.have_same(weights):
-                return
-            self._engine.end_overlap()
-            if not self._workers.machine:
-                self.model.finish_pending()
-            is_edited = any(b.stream and (b.is_sent_late or self.was_replaced) for b in self._buckets)  # by the loop
-            keeps_weights = self._engine.mixing_keeps_mean or is_edited
-            (self._mix_and_keep if keeps_weights else self._engine.mix_all)(self._buckets)
-            self._workers.average([*weights, *self.buffers.to_average])
-            self.latest_inputs.measure(self._workers.average)
-            self.buffers.note()
+        if self.loaded.was_replaced and self._buckets and self.loaded.have_all_loaded(self.gradients.passes):
             for bucket in self._buckets:
-                bucket.read_weights()
-                if not bucket.is_sent_late:
-                    bucket.note_weights()
+                self.optimizers.remember_weights(bucket)
+        buckets = self.optimizers.buckets_of(optimizer)
+        self.loaded.has_new_weights = self.loaded.has_new_state = False
+        _apply_deferred(buckets)
+        self._engine.before_update(buckets, self.model.require_backward_grad_sync)
 
-    @contextmanager
-    def unwatched(self) -> Generator[None]:
-        "Meanwhile, take neither calls of the module nor changes of its buffers for the loop's."
-        self._direct_call.stop()
-        self.buffers.exchange(self.gradients.passes)
-        try:
-            yield
-        finally:
-            self.buffers.note()
-            self._watch_module()
 
-    def _mix_and_keep(self, buckets: list[GossipBucket]) -> None:
-        "Bring compressions up to date with the messages that are pending, and leave the weights as they are."
-        for bucket in buckets:
-            if bucket.pending:
-                bucket.read_weights()
-                own = bucket.flat.clone()
-                self._engine.algorithm.mix(bucket)
-                bucket.flat.copy_(own)
-                bucket.write_weights()
+@patch
+def end_step(self: LoopMonitor, optimizer: Optimizer) -> None:
+    "Send the new weights, after an optimizer has stepped them."
+    self.gradients.cycle.step()
+    self.exchanged_for += 1
+    self._is_within_step = False
+    self._watch_module()
+    if self.model.require_backward_grad_sync and not self.gradients.are_averaged:
+        with self._workers.communication():
+            buckets = self.optimizers.buckets_of(optimizer)
+            self._stepped = [*(() if self._is_new_turn else self._stepped), buckets]
+            self._is_new_turn = False
+            self._send(buckets)
 
-    # buckets
 
-    def is_trained_by(self, optimizer: Optimizer) -> bool:
-        "Tell whether an optimizer holds weights of this model."
-        size = sum(len(group["params"]) for group in optimizer.param_groups)
-        if optimizer not in self._stepped_by and self._strangers.get(optimizer) != size:
-            trained = set(map(id, trained_parameters(self.model.module)))
-            if any(id(p) in trained for p in _weights_of(optimizer)):
-                return True
-            self._strangers[optimizer] = size
-        return optimizer in self._stepped_by
+@patch
+def _notify_join(self: LoopMonitor, is_early: bool = False) -> None:
+    "Tell workers without batches of a step, once."
+    if not self._has_notified:
+        Join.notify_join_context(self.model)
+    self._has_notified = is_early
 
-    def _buckets_of(self, optimizer: Optimizer) -> list[GossipBucket]:
-        "The buckets that an optimizer steps; those of weights that are stepped for the first time are made."
-        ids = [id(p) for p in _weights_of(optimizer) if p.requires_grad]
-        known, buckets = self._stepped_by.get(optimizer, (None, []))
-        if known != ids:  # a new optimizer, or one with other weights to train
-            buckets = self._divide(set(ids), optimizer)
-            self._stepped_by[optimizer] = ids, buckets
-        return buckets
+# %% ../../nbs/distributed/loop_monitor.ipynb #daa10da6
+@patch
+def _exchange_without_update(self: LoopMonitor) -> None:
+    "Do what the others do in a step that this worker has left out."
+    if self.is_averaged:
+        return
+    with self._workers.communication():
+        self.send_late()
+        for buckets in self._stepped:
+            self._notify_join()
+            with _deferred([bucket for bucket in buckets if bucket.is_sent_late]):
+                self._engine.before_update(buckets, has_gradients=False)
+                self._engine.after_update(buckets)
 
-    def _divide(self, ids: set[int], optimizer: Optimizer) -> list[GossipBucket]:
-        "Buckets that have these weights and no others."
-        partly = [b for b in self._buckets if 0 < sum(id(p) in ids for p in b.params) < len(b.params)]
-        if partly:
-            self._engine.end_overlap()
-            self._engine.mix_all(partly)
-            for bucket in partly:
-                bucket.wait()
-                bucket.read_weights()
-                self._workers.average([bucket.flat])
-                bucket.write_weights()
-                self._buckets.remove(bucket)
-            self._stepped_by.clear()
-        known = {id(p) for bucket in self._buckets for p in bucket.params}
-        if new := [(name, p) for name, p in shared_parameters(self.model.module).items() if id(p) in ids - known]:
-            self.add_buckets(new, optimizer)
-        return [bucket for bucket in self._buckets if id(bucket.params[0]) in ids]
 
-    def add_buckets(
-        self,
-        named: Sequence[tuple[str, Tensor]],  # weights of one optimizer, in the order of the forward pass
-        optimizer: Optimizer | None = None,  # that one; None: it is looked for
-    ) -> None:
-        "Make buckets."
-        self._workers.check_alike("optimizer.step()", {f"the weight {name}": "stepped" for name, _ in named})
-        stepper: Any = optimizer or next(optimizers_of(p for _, p in named), None)
-        channels = 2 if shares_moment(stepper) else 1
-        buckets = self._engine.new_buckets(named, channels)
-        for bucket in buckets:
-            bucket.may_change = True
-            if channels == 2:
-                bucket.moment = SharedMoment(stepper, bucket.params, bucket.channel + 1)
-        self._engine.connect(buckets)
-        for bucket in buckets:
-            self._remember_weights(bucket)
+@patch
+def _send(self: LoopMonitor, buckets: list[GossipBucket]) -> None:
+    "Start the exchange of the buckets whose phase has come, at once or when the loop has changed their weights."
+    due = [bucket for bucket in buckets if self._engine.algorithm.is_due(bucket)]
+    for bucket in due:
+        if self._uses_nccl:  # all ranks must launch in one order, and only some may have seen a change
+            bucket.is_sent_late = False
+        elif bucket.is_sent_late:
+            bucket.note_weights()
+            self._late.append(bucket)
+    self._engine.after_update([bucket for bucket in due if not bucket.is_sent_late])
 
-    def _remember_weights(self, bucket: GossipBucket) -> None:
-        "Have all workers begin to remember each other's weights, with those of the first."
-        bucket.wait()
-        bucket.pending, bucket.rounds_left = None, 0
-        bucket.memory.pop("deferred", None)
-        bucket.read_weights()
-        reference = bucket.flat.clone()
-        self._workers.synchronize([reference])
-        bucket.flat[bucket.padding] = reference[bucket.padding]
-        self._engine.begin_exchanges(bucket, reference)
 
-    def _share_weights(self) -> None:
-        "Give all workers the same weights and the same state of optimizers, and forget what they have exchanged."
-        for bucket in self._buckets:
-            bucket.wait()
-            bucket.pending = None
-        if self._buckets or self.gradients.passes > 1:
-            self._workers.average(trained_parameters(self.model.module))
-        if self._buckets:
-            self._workers.share_states(self._named_optimizers(), shared_parameters(self.model.module))
-        for known in (self._buckets, self._late, self._stepped, self._stepped_by):
-            known.clear()
-        self._has_notified = False
+@patch
+def send_late(self: LoopMonitor) -> None:
+    "Start the exchanges that waited for the loop to change weights."
+    if self._late:
+        for bucket in self._late:
+            bucket.is_sent_late = bucket.is_changed(is_training=True)
+        late, self._late = self._late, []
+        with self._workers.communication():
+            self._engine.after_update(late)
 
-    def _named_optimizers(self) -> dict[str, Optimizer]:
-        "All optimizers that hold weights of this model, also those within others, by class and first weight."
-        names = {id(p): name for name, p in shared_parameters(self.model.module).items()}
-        found = {}
-        for optimizer in optimizers_of(shared_parameters(self.model.module).values()):
-            first = next(names[id(p)] for p in _weights_of(optimizer) if id(p) in names)
-            found[f"{type(optimizer).__name__} of {first}"] = optimizer
-        return found
 
-    # state
+@patch
+def _finish_rounds(self: LoopMonitor) -> None:
+    "Run the remaining gossip rounds, which needs all workers. Weights that the loop has set stay until the update."
+    if unfinished := [bucket for bucket in self._buckets if bucket.rounds_left]:
+        may_mix = self.allows_mixing()
+        with self._workers.communication(), _deferred([b for b in unfinished if b.is_sent_late or not may_mix]):
+            self._engine.finish_rounds(unfinished)
 
-    def state_dict(self) -> dict[str, Any]:
-        "What decides when and how workers average: the latest evaluation, the latest step, and BatchNorm's inputs."
-        return {
-            "evaluated": self._evaluated,
-            "without_gradients": self._without_gradients,
-            "stepped": [[bucket.names[0] for bucket in buckets] for buckets in self._stepped],
-            "norms": self.latest_inputs.state_dict(),
-        }
 
-    def load_state_dict(
-        self,
-        state: dict[str, Any] | None,  # by `state_dict`; None: saved by a release that had none
-    ) -> None:
-        "Resume, once the buckets are there. All workers call it together."
-        if state:
-            self._evaluated, self._without_gradients = state["evaluated"], state["without_gradients"]
-            self._stepped = [[b for b in self._buckets if b.names[0] in names] for names in state["stepped"]]
-            self.latest_inputs.load_state_dict(state["norms"], self._workers.device)
-        self._workers.restart("evaluate", self._evaluated)
-        self._workers.meet("load_gossip_state_dict()")
-        self.has_new_state, self._start = True, None
+@patch
+def meet(self: LoopMonitor, call: str) -> None:
+    "Wait for the others at a call. Who has left out the latest steps exchanges as often as they did."
+    self.send_late()
+    everyone = self._workers.meet(call, [bucket.steps for bucket in self._buckets], self._finish_rounds)
+    most = [max(steps) for steps in zip(*everyone)]
+    with self._workers.communication():
+        while behind := [bucket for bucket, steps in zip(self._buckets, most) if bucket.steps < steps]:
+            self._engine.before_update(behind, has_gradients=False)  # step by step, as the others sent them
+            self._engine.after_update(behind)
+            self._finish_rounds()
+            self.gradients.cycle.forward()  # the next forward pass must not catch up again
+
+# %% ../../nbs/distributed/loop_monitor.ipynb #eb127e0c
+@patch
+def before_forward(self: LoopMonitor) -> None:
+    "Catch up with the peers, and prepare for a backward pass or an evaluation."
+    self._direct_call.stop()
+    if self._lookout and self.gradients.passes:  # a copy of the model that is not trained needs none
+        self._lookout.start()
+        self._lookout = None
+    self.buffers.exchange(self.gradients.passes)
+    if not torch.is_grad_enabled():
+        if not self._workers.machine:
+            self.model.finish_pending()
+        return self._begin_evaluation(self.model.training)
+    is_synced, self._is_within_step = self.model.require_backward_grad_sync, True
+    if self._workers.size > 1:
+        self.gradients.may_end_early = self.model._join_config.enable
+        if self.gradients.are_averaged and is_synced:
+            Join.notify_join_context(self.model)
+        self._engine.weights = list(shared_parameters(self.model.module).values())
+        self.gradients.before_forward([p for p in self._engine.weights if p.requires_grad], is_synced)
+    if is_synced and not self.gradients.are_averaged:
+        if self.gradients.cycle.forward():
+            self._exchange_without_update()
+        self._is_new_turn = True
+        if self.gradients.may_end_early and self.gradients.compares_next:  # who has ended must say so first
+            self._notify_join(is_early=True)
+    self.send_late()
+    if self.model.training and any(bucket.rounds_left for bucket in self._buckets):
+        self._notify_join(is_early=True)  # workers without batches take part in these rounds
+        self._finish_rounds()
+
+
+@patch
+def allows_mixing(self: LoopMonitor) -> bool:
+    "Tell whether pending messages belong to the present weights; look first whether the loop has changed those."
+    if self.loaded.was_replaced or self.is_averaged:
+        return False
+    self.note_changes(torch.is_grad_enabled())
+    return True
+
+
+@patch
+def after_forward(self: LoopMonitor, args: Any, kwargs: Any) -> None:
+    "Tell what the model has done to its buffers from what the loop will do."
+    self.buffers.note()
+    if torch.is_grad_enabled():
+        self.latest_inputs.keep(args, kwargs)
+
+
+@patch
+def note_changes(self: LoopMonitor, is_training: bool) -> None:
+    "Look whether the loop has changed weights after the optimizer's step."
+    for bucket in self._buckets:
+        if bucket.pending and not bucket.is_sent_late:
+            bucket.is_sent_late = bucket.is_changed(is_training)
+
+# %% ../../nbs/distributed/loop_monitor.ipynb #bb41f0f5
+@patch
+def _watch_module(self: LoopMonitor) -> None:
+    "Be told if the module is called without its wrapper, until the next forward pass."
+    if not (self.gradients.are_averaged or self._is_within_step):
+        self._direct_call.start()
+
+
+@patch
+def _called_directly(self: LoopMonitor) -> None:
+    "Take a call of the module, or of a part of it, for one of the wrapper if it begins an evaluation."
+    if torch.is_grad_enabled():
+        self._is_new_turn = True
+    elif self._workers.are_connected:
+        self._begin_evaluation(self.model.module.training, max(self.gradients.cycle.counts, default=1))
+
+
+@patch
+def _begin_evaluation(
+    self: LoopMonitor,
+    is_training: bool,  # the mode of what is called
+    every: int = 1,  # backward passes between two calls that are part of the training
+) -> None:
+    "Have all workers evaluate their mean, if all evaluate now, as they did the time before."
+    now, before = self.gradients.passes, self._evaluated
+    is_part_of_training = self._is_within_step or (is_training and now - self._without_gradients <= every)
+    self._without_gradients = now
+    if is_part_of_training:  # such as a teacher's pass
+        return
+    steps_since_average = now - before  # counted in backward passes
+    if steps_since_average <= 3 or self.gradients.are_averaged or self.is_averaged or not self._buckets:
+        return
+    is_cheap = sum(len(bucket.flat) for bucket in self._buckets) < _SMALL or steps_since_average >= _SELDOM
+    if not is_cheap:
+        return
+    self._evaluated, are_together = now, False
+    with suppress(DistError):  # the store has ended with rank 0, and this worker evaluates alone
+        self.buffers.exchange(now)
+        are_together = self._workers.all_ranks_reached(
+            "evaluate", now, before, self.gradients.time_to_meet, self.loaded.was_replaced
+        )
+    if are_together:
+        self.buffers.exchange(now, is_due=True)
+        self._take_mean()
+
+
+@patch
+@contextmanager
+def unwatched(self: LoopMonitor) -> Generator[None]:
+    "Meanwhile, take neither calls of the module nor changes of its buffers for the loop's."
+    self._direct_call.stop()
+    self.buffers.exchange(self.gradients.passes)
+    try:
+        yield
+    finally:
+        self.buffers.note()
         self._watch_module()
 
-    # noise
+# %% ../../nbs/distributed/loop_monitor.ipynb #10d78e1e
+@patch
+def _take_mean(self: LoopMonitor) -> None:
+    "Replace the weights by their mean for good, unless all workers have just loaded the same."
+    weights = trained_parameters(self.model.module)
+    with self._workers.communication():
+        if self.loaded.was_replaced and self._workers.have_same(weights):
+            return
+        self._engine.end_overlap()
+        if not self._workers.machine:
+            self.model.finish_pending()
+        is_edited = any(b.stream and (b.is_sent_late or self.loaded.was_replaced) for b in self._buckets)  # by the loop
+        keeps_weights = self._engine.mixing_keeps_mean or is_edited
+        (self._mix_and_keep if keeps_weights else self._engine.mix_all)(self._buckets)
+        self._workers.average([*weights, *self.buffers.to_average])
+        self.latest_inputs.measure(self._workers.average)
+        self.buffers.note()
+        for bucket in self._buckets:
+            bucket.read_weights()
+            if not bucket.is_sent_late:
+                bucket.note_weights()
 
-    def _observe(self, loss_scale: Tensor | None = None) -> None:
-        "Have new gradients looked at, once."
-        if self.gradients.are_new:
-            self._engine.observe_noise(loss_scale)
-            self.gradients.are_new = False
-            if self._workers.rank == 0:
-                _tell_of_correction(self._workers.models)
 
-    @property
-    def _has_noise(self) -> bool:
-        return self._engine.corrects_noise and not self.gradients.are_averaged
+@patch
+def _mix_and_keep(self: LoopMonitor, buckets: list[GossipBucket]) -> None:
+    "Bring compressions up to date with the messages that are pending, and leave the weights as they are."
+    for bucket in buckets:
+        if bucket.pending:
+            bucket.read_weights()
+            own = bucket.flat.clone()
+            self._engine.algorithm.mix(bucket)
+            bucket.flat.copy_(own)
+            bucket.write_weights()
 
-    def kept_length(self, weights: list[Tensor]) -> Tensor | float:
-        "The share of these weights' gradient's length that the workers' mean keeps; 1 if they are of another model."
-        ids = {id(p) for p in self._engine.weights} if self._has_noise else ()
-        if not any(id(p) in ids for p in weights):
-            return 1.0
-        self._observe()
-        return self._engine.noise.kept.sqrt()
 
-    def note_clipping(self) -> None:
-        "Take what `clip_grad_norm_` did to gradients for harmless."
-        self.gradients.note_gradients()
+@patch
+def _share_weights(self: LoopMonitor) -> None:
+    "Give all workers the same weights and the same state of optimizers, and forget what they have exchanged."
+    for bucket in self._buckets:
+        bucket.wait()
+        bucket.pending = None
+    if self._buckets or self.gradients.passes > 1:
+        self._workers.average(trained_parameters(self.model.module))
+    if self._buckets:
+        self._workers.share_states(self.optimizers.by_name(), shared_parameters(self.model.module))
+    for known in (self.optimizers, self._late, self._stepped):
+        known.clear()
+    self._has_notified = False
 
-    def correct(self, optimizer: Optimizer, after_step: bool) -> None:
-        "Have the noise taken out of an optimizer's second moment, once a step, where that is known to fit."
-        suits = self._has_noise and remembers_squares(optimizer) and self.gradients.suit(optimizer)
-        if suits and not (self._is_corrected or shares_moment(optimizer)):
-            self._observe(None if after_step else getattr(optimizer, "grad_scale", None))  # a fused one unscales itself
-            self._is_corrected = self._engine.remove_noise(optimizer, after_step)
+# %% ../../nbs/distributed/loop_monitor.ipynb #43bdfc45
+@patch
+def state_dict(self: LoopMonitor) -> dict[str, Any]:
+    "What decides when and how workers average: the latest evaluation, the latest step, and BatchNorm's inputs."
+    return {
+        "evaluated": self._evaluated,
+        "without_gradients": self._without_gradients,
+        "stepped": [[bucket.names[0] for bucket in buckets] for buckets in self._stepped],
+        "norms": self.latest_inputs.state_dict(),
+    }
+
+
+@patch
+def load_state_dict(
+    self: LoopMonitor,
+    state: dict[str, Any] | None,  # by `state_dict`; None: saved by a release that had none
+) -> None:
+    "Resume, once the buckets are there. All workers call it together."
+    if state:
+        self._evaluated, self._without_gradients = state["evaluated"], state["without_gradients"]
+        self._stepped = [[b for b in self._buckets if b.names[0] in names] for names in state["stepped"]]
+        self.latest_inputs.load_state_dict(state["norms"], self._workers.device)
+    self._workers.restart("evaluate", self._evaluated)
+    self._workers.meet("load_gossip_state_dict()")
+    self.loaded.note_state()
+    self._watch_module()
+
+# %% ../../nbs/distributed/loop_monitor.ipynb #e9033447
+@patch
+def _observe(self: LoopMonitor, loss_scale: Tensor | None = None) -> None:
+    "Have new gradients looked at, once."
+    if self.gradients.are_new:
+        self._engine.observe_noise(loss_scale)
+        self.gradients.are_new = False
+        if self._workers.rank == 0:
+            _tell_of_correction(self._workers.models)
+
+
+@patch(as_prop=True)
+def _has_noise(self: LoopMonitor) -> bool:
+    return self._engine.corrects_noise and not self.gradients.are_averaged
+
+
+@patch
+def kept_length(self: LoopMonitor, weights: list[Tensor]) -> Tensor | float:
+    "The share of these weights' gradient's length that the workers' mean keeps; 1 if they are of another model."
+    ids = {id(p) for p in self._engine.weights} if self._has_noise else ()
+    if not any(id(p) in ids for p in weights):
+        return 1.0
+    self._observe()
+    return self._engine.noise.kept.sqrt()
+
+
+@patch
+def note_clipping(self: LoopMonitor) -> None:
+    "Take what `clip_grad_norm_` did to gradients for harmless."
+    self.gradients.note_gradients()
+
+
+@patch
+def correct(self: LoopMonitor, optimizer: Optimizer, after_step: bool) -> None:
+    "Have the noise taken out of an optimizer's second moment, once a step, where that is known to fit."
+    suits = self._has_noise and remembers_squares(optimizer) and self.gradients.suit(optimizer)
+    if suits and not (self._is_corrected or shares_moment(optimizer)):
+        self._observe(None if after_step else getattr(optimizer, "grad_scale", None))  # a fused one unscales itself
+        self._is_corrected = self._engine.remove_noise(optimizer, after_step)
 
 # %% ../../nbs/distributed/loop_monitor.ipynb #ebebfd46
 def _scaler_step(step: Callable, scaler: Any, optimizer: Optimizer, *args: Any, **kwargs: Any) -> float | None:
@@ -686,7 +606,7 @@ class WithoutBatches(JoinHook):
         with model.engine.workers.communication():
             monitor.send_late()
             if not model.engine.buckets:  # it never had a batch
-                monitor.add_buckets(
+                monitor.optimizers.add_buckets(
                     [(name, p) for name, p in shared_parameters(model.module).items() if p.requires_grad]
                 )
             stepped = monitor._stepped or [model.engine.buckets]

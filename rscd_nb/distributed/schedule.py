@@ -8,8 +8,6 @@ __all__ = []
 # %% ../../nbs/distributed/schedule.ipynb #535172a6
 from typing import NamedTuple
 
-from torch import Tensor
-
 # %% ../../nbs/distributed/schedule.ipynb #0d731069
 STREAM_BITS = {"fp32": 32, "bf16": 16, "int8": 8.125, "int4": 4.125, "int2": 2.125}  # formats that can be cut
 OUTER_WARM_UP = 30  # exchanges; momentum from the large first changes of a training would overshoot
@@ -44,15 +42,3 @@ class Schedule(NamedTuple):
 
     def __str__(self) -> str:
         return ", ".join(f"{name}={value}" for name, value in self._asdict().items())
-
-# %% ../../nbs/distributed/schedule.ipynb #027dc51a
-def outer_step(
-    anchor: Tensor,  # updated in place
-    momentum: Tensor | None,  # likewise; None: there is none
-    gradient: Tensor,  # the anchor minus the replicas' mean; overwritten
-    schedule: Schedule,  # has the learning rate and the momentum factor
-) -> None:
-    "Move the anchor by one step of the outer optimizer."
-    if momentum is not None:
-        gradient.add_(momentum.mul_(schedule.outer_momentum).add_(gradient), alpha=schedule.outer_momentum)
-    anchor.sub_(gradient, alpha=schedule.outer_lr)

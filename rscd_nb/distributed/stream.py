@@ -15,7 +15,8 @@ from torch import Tensor
 
 from rscd_nb.distributed.bucket import GossipBucket, saved_exchange
 from rscd_nb.distributed.compression import BLOCK, WIRES, Wire, WireSettings, encode_change
-from rscd_nb.distributed.schedule import Schedule, outer_step
+from rscd_nb.distributed.engine import outer_step
+from rscd_nb.distributed.schedule import Schedule
 from rscd_nb.distributed.transport import Pending
 
 # %% ../../nbs/distributed/stream.ipynb #956aa39b
