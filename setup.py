@@ -63,7 +63,6 @@ setup(
     license="Apache-2.0",
     python_requires=f">={cfg['min_python']}",
     packages=find_packages(include=[f"{cfg['lib_path']}*"]),
-    package_data={cfg["lib_path"]: ["*.zip"]},
     cmdclass={"build_py": BuildWithFiles},
     install_requires=requirements("requirements"),
     extras_require={name: requirements(f"{name}_requirements") for name in ("export", "heic")}

@@ -96,9 +96,10 @@ def main() -> None:
     """Run all checks, and tell how many files they do not look at."""
     exempt = exempt_files()
     typed = typed_files(exempt)
+    sources = ["--no-force-exclude", ".", *map(str, ROOT.glob("rscd_nb/legacy/*.py"))]  # which has no notebooks
     commands = [
-        ["ruff", "check", "--quiet", "."],
-        ["ruff", "format", "--check", "."],
+        ["ruff", "check", "--quiet", *sources],
+        ["ruff", "format", "--check", *sources],
         ["ruff", "check", "--quiet", "--isolated", "--select", "ANN", "--ignore", "ANN204,ANN401", *typed],
     ]
     bad = 0

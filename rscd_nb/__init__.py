@@ -48,7 +48,7 @@ _PACKAGES = {  # modules that can be imported without the name of their package,
     "launcher": "cluster",
     "benchmarks": "bench loaderbench wirebench netbench timeline clusterbench cost scaling",
     "analysis": "runs explore report advise study quickstart",
-    "_released.analysis": "findings scale rates answers summary",
+    "legacy": "findings scale rates answers summary",
 }
 _HOMES = {
     f"{__name__}.{module}": f"{__name__}.{package}.{module}"
@@ -117,8 +117,7 @@ _MOVED = {  # released modules, and their present places
 }
 _HOMES |= {f"{__name__}.{old}": f"{__name__}.{new}" for old, new in _MOVED.items()}
 _HOMES |= {  # these have left their package
-    f"{__name__}.analysis.{module}": f"{__name__}._released.analysis.{module}"
-    for module in _PACKAGES["_released.analysis"].split()
+    f"{__name__}.analysis.{module}": f"{__name__}.legacy.{module}" for module in _PACKAGES["legacy"].split()
 }
 
 

@@ -15,11 +15,11 @@ def released_names(
     module: str,  # that lacks names which it once had
 ) -> Callable[[str], Any]:  # its `__getattr__`
     "A look-up among the names that a module had in version 0.2.0."
-    package, _, place = module.partition(".")
+    package, *_, place = module.split(".")
 
     def find(name: str) -> Any:
         if not name.startswith("_"):
-            earlier = import_module(f"{package}._released.{place}")
+            earlier = import_module(f"{package}.legacy.{place}")
             if name in earlier.__all__:
                 return getattr(earlier, name)
         raise AttributeError(f"module {module!r} has no attribute {name!r}")

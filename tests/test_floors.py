@@ -10,7 +10,7 @@ PACKAGE = Path(rscd_nb.__file__).parent
 # "": rscd_nb itself
 LIBRARY = ("distributed", "launcher", "scripts")
 STUDY = ("data", "models", "algorithms", "training", "inference", "jobs", "benchmarks", "analysis")
-FLOORS = ("", *LIBRARY, *STUDY)
+FLOORS = ("", *LIBRARY, *STUDY, "legacy")
 BASE = ("core", "signals", "torch_patches", "methods", "released")  # what the library may import of rscd_nb itself
 KNOWN = {"released": ("config.TrainConfig",)}  # only when a script's own compression reads a key of the configuration
 TOP = {
@@ -27,9 +27,7 @@ TOP = {
 def modules() -> dict[str, Path]:
     """Every module below TOP, by its dotted name without the package's."""
     found = {".".join(path.relative_to(PACKAGE).with_suffix("").parts): path for path in PACKAGE.rglob("*.py")}
-    return {
-        name: path for name, path in found.items() if name not in TOP and not name.startswith(("_project", "_released"))
-    }
+    return {name: path for name, path in found.items() if name not in TOP and not name.startswith("_project")}
 
 
 def imports(name: str, source: str) -> set[str]:
@@ -77,6 +75,16 @@ class Floors(unittest.TestCase):
                 outside = {target for target in found if target.split(".")[0] not in BASE + LIBRARY}
                 with self.subTest(name):
                     self.assertEqual(without_known(name, outside), set())
+
+    def test_nothing_imports_legacy(self):
+        for name, path in (modules() | {name: PACKAGE / f"{name}.py" for name in TOP - {"_modidx"}}).items():
+            if not name.startswith("legacy.") and "legacy" in (source := path.read_text()):
+                with self.subTest(name):
+                    self.assertNotIn("legacy", {target.split(".")[0] for target in imports(name, source)})
+
+    def test_package_holds_only_source(self):
+        files = [path for path in PACKAGE.rglob("[!.]*.*") if not {"__pycache__", "_project"} & set(path.parts)]
+        self.assertEqual([path.name for path in files if path.suffix != ".py"], [])
 
     def test_imports_are_found(self):
         source = "from ..jobs import launch\nfrom .wire import Wire\ndef f():\n    import rscd_nb.cli"

@@ -50,6 +50,12 @@ class Released(unittest.TestCase):
             with self.subTest(name):
                 self.assertEqual(now[name], text)
 
+    def test_emulated_workers_count_as_nodes(self):
+        file = RECORDS / "bench" / "network-machines.json"
+        machines, benched = advise.cluster_from(file, {"bandwidth": "100mbit"})
+        self.assertEqual((machines.nodes, machines.per_node), (4, 1))
+        self.assertEqual(advise.network_machines(advise.read_bench(file), 100), (machines, benched))
+
 
 if __name__ == "__main__":
     json.dump(said(), sys.stdout, indent=1, ensure_ascii=False)

@@ -64,7 +64,10 @@ def _seconds_left(lines: list[dict], about: dict, batch: int) -> float | None:
     return (about["steps"] - steps[-1]["step"]) * batch / speed
 
 
-def _state(run_dir: Path, queue: dict[str, str]) -> dict | None:  # None for a folder that is no run
+def run_state(
+    run_dir: Path,  # any folder
+    queue: dict[str, str],  # states of Slurm's jobs, by job ID
+) -> dict | None:  # None for a folder that is no run
     "Progress of a run."
     if not any((run_dir / name).is_file() for name in ("config.toml", "record.json")):  # records keep no config.toml
         return None
@@ -92,7 +95,7 @@ def _state(run_dir: Path, queue: dict[str, str]) -> dict | None:  # None for a f
 
 
 def _packed_state(packed: PackedRun) -> dict:
-    "A packed run as `_state` tells of a folder."
+    "A packed run as `run_state` tells of a folder."
     final, steps = packed.record["final"], packed.record.get("steps")
     done = {"step": steps or 0, "steps": steps, "epoch": final.get("epoch"), "top1": final["top1"]}
     return _EMPTY | {"run": packed.run, "state": "packed"} | done
@@ -104,7 +107,7 @@ def run_states(
     "Progress of every run."
     queue = _queue()
     folders = sorted(path for path in Path(runs).glob("*") if path.is_dir())
-    states = [state for folder in folders if (state := _state(folder, queue))]
+    states = [state for folder in folders if (state := run_state(folder, queue))]
     names, (packed, damaged) = {state["run"] for state in states}, read_packed(runs)
     states += [_packed_state(run) for run in packed if run.run not in names]
     for said in damaged:
