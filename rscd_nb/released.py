@@ -15,7 +15,7 @@ def released_names(
     module: str,  # that lacks names which it once had
 ) -> Callable[[str], Any]:  # its `__getattr__`
     "A look-up among the names that a module had in version 0.2.0."
-    package, *_, place = module.split(".")
+    package, place = module.partition(".")[0], module.rpartition(".")[2]
 
     def find(name: str) -> Any:
         if not name.startswith("_"):
