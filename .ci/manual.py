@@ -312,7 +312,7 @@ def network_command(record: dict[str, Any]) -> str:
 def benches() -> str:
     """Each bench: its command and its machine."""
     commands: dict[str, str] = {}
-    for path in sorted((ROOT / "config" / "study").glob("*.toml")):
+    for path in sorted(ROOT.glob("config/*/[0-9][0-9]-*.toml")):
         for name, arguments in tomllib.loads(path.read_text()).get("benches", {}).items():
             commands.setdefault(name, shlex.join(["rscd", "bench", *arguments]))
     by_machine: dict[str, list[str]] = {}

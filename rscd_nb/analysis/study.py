@@ -65,7 +65,7 @@ def _fault(content: dict) -> str:
         if isinstance(value, bool) or not isinstance(value, (int, float) if KEYS[key] is float else KEYS[key]):
             return f"{key} must be a {KEYS[key].__name__}, not {value!r}."
     if not all(isinstance(sweep, str) for sweep in content["sweeps"]):
-        return f'sweeps lists files, such as ["config/study/cost.toml"], not {content["sweeps"]}.'
+        return f'sweeps lists files, such as ["config/study/race.toml"], not {content["sweeps"]}.'
     if content.get("workers", 1) < 1:
         return f"workers must be 1 or more, not {content['workers']}."
     if content["measures"] not in ("accuracy", "time"):
@@ -83,10 +83,10 @@ def _fault(content: dict) -> str:
 
 # %% ../../nbs/analysis/study.ipynb #fd41c9ea
 def load_question(
-    path: str | Path,  # such as config/study/03-step.toml
+    path: str | Path,  # such as config/study/03-step-time.toml
 ) -> Question:  # raises UserError, for a mistake in any of its sweeps, too
     "Read a question's file. The sweeps that it names may lie beside it."
-    path = Path(path)
+    path = locate(path)
     content = read_toml(path, "question")
     if fault := _fault(content):
         raise UserError(f"{path}: {fault}")
@@ -111,8 +111,11 @@ def load_study(
                 f"{other} and {path.name} are both question {int(path.name[:2])}; give one of them another number."
             )
     if not files:
-        what = "a study is a folder with files such as 01-accuracy.toml, see config/study"
+        what = "a study is a folder with files such as 02-compression.toml, see config/study"
         raise UserError(f"there is no question in {folder}; {what}.")
+    if only and (place := locate(folder)).resolve().match("config/study"):
+        legacy = Path(os.path.normpath(place / "../legacy")).glob("[0-9][0-9]-*.toml")
+        files = dict(sorted(({int(path.name[:2]): path for path in legacy} | files).items()))
     if unknown := [number for number in only if number not in files]:
         raise UserError(f"there is no question {unknown[0]} in {folder}; there are {', '.join(map(str, files))}.")
     return [load_question(path) for number, path in files.items() if number in (only or files)]
@@ -161,7 +164,7 @@ class Source:
 def _only(question: Question) -> str:
     "The command that answers one question."
     folder = question.path.parent
-    is_usual = folder in (Path("config/study"), locate("config/study"))
+    is_usual = folder in (Path("config/study"), locate("config/study"), locate("config/legacy"))
     return " ".join(["rscd study", *[shlex.quote(str(folder))] * (not is_usual), f"--only {question.number}"])
 
 
@@ -252,7 +255,7 @@ def study_table(
                 else "not measured"
             )
             lines.append(
-                f"   {s.name:18} {count:15} {'; '.join(filter(None, (commits(s.records), s.beside)))}".rstrip()
+                f"   {s.name:26} {count:15} {'; '.join(filter(None, (commits(s.records), s.beside)))}".rstrip()
             )
             lines += [f"      missing: {_missing(q, s)}"] * bool(s.todo)
     return "\n".join(lines[1:])
