@@ -171,7 +171,6 @@ website:
           - training/progress.ipynb
           - training/data_wait.ipynb
           - training/step_log.ipynb
-          - training/evaluation.ipynb
           - training/saving.ipynb
           - training/resuming.ipynb
           - training/run_summary.ipynb

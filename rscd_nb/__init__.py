@@ -107,6 +107,7 @@ _MOVED = {  # released modules, and their present places
     "training.classifier": "inference.classifier",
     "training.division": "training.batch_split",
     "training.doubts": "training.run_warnings",
+    "training.evaluation": "training.train",
     "training.export": "inference.export",
     "training.mistakes": "inference.mistakes",
     "training.pace": "launcher.progress",

@@ -14,6 +14,7 @@ from typing import cast
 
 import torch
 import torch.distributed as dist
+from fastcore.basics import patch
 from torch import Tensor, nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook
 from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState
@@ -144,6 +145,36 @@ def _memories(state: PowerSGDState) -> dict[str, dict[int, torch.Tensor]]:
     "By bucket: remainders, and factors of the step before."
     return {"error": state.error_dict, "p": state.p_memory_dict, "q": state.q_memory_dict}
 
+# %% ../../nbs/algorithms/allreduce.ipynb #b0d2c7cf
+def _check_combinations(cfg: TrainConfig) -> None:  # raises UserError
+    "Refuse options that All-Reduce does not support together."
+    if cfg.sync_every > 1 and cfg.wire != "fp32":
+        raise UserError(
+            f"train.sync_every {cfg.sync_every} with allreduce averages models in fp32; "
+            "set train.wire=fp32 or train.sync_every=1."
+        )
+    if cfg.second_moment == "sketched":
+        raise UserError(
+            "train.second_moment sketched approximates the mean gradient, which allreduce has; "
+            "set train.second_moment=local, or train.strategy=gossip."
+        )
+    if cfg.sync_every > 1 and cfg.sync_epochs and cfg.second_moment == "global":
+        raise UserError(
+            "train.second_moment global estimates from a worker's own gradients, "
+            f"but in the first train.sync_epochs, {cfg.sync_epochs:g}, they are averaged; "
+            "set train.second_moment=local or train.sync_epochs=0."
+        )
+    if cfg.sync_every > 1 and cfg.second_moment in SHARED:
+        raise UserError(
+            f"train.sync_every {cfg.sync_every} with allreduce averages models alone, not second moments; "
+            "set train.second_moment=local, or train.strategy=gossip."
+        )
+    if cfg.wire == "lowrank" and cfg.precision == "fp16":
+        raise UserError(
+            f"train.wire {cfg.wire} with allreduce uses error feedback, which does not support fp16 loss scaling; "
+            "set train.precision to fp32 or bf16."
+        )
+
 # %% ../../nbs/algorithms/allreduce.ipynb #2c5756a9
 class AllReduce(Parallel):
     "Synchronous data parallelism: every worker takes the same step on the mean gradient."
@@ -171,32 +202,7 @@ class AllReduce(Parallel):
                     f"set train.{name}={other} or train.between=workers."
                 )
             count_machines(cfg, world_size)
-        if cfg.sync_every > 1 and cfg.wire != "fp32":
-            raise UserError(
-                f"train.sync_every {cfg.sync_every} with allreduce averages models in fp32; "
-                "set train.wire=fp32 or train.sync_every=1."
-            )
-        if cfg.second_moment == "sketched":
-            raise UserError(
-                "train.second_moment sketched approximates the mean gradient, which allreduce has; "
-                "set train.second_moment=local, or train.strategy=gossip."
-            )
-        if cfg.sync_every > 1 and cfg.sync_epochs and cfg.second_moment == "global":
-            raise UserError(
-                "train.second_moment global estimates from a worker's own gradients, "
-                f"but in the first train.sync_epochs, {cfg.sync_epochs:g}, they are averaged; "
-                "set train.second_moment=local or train.sync_epochs=0."
-            )
-        if cfg.sync_every > 1 and cfg.second_moment in SHARED:
-            raise UserError(
-                f"train.sync_every {cfg.sync_every} with allreduce averages models alone, not second moments; "
-                "set train.second_moment=local, or train.strategy=gossip."
-            )
-        if cfg.wire == "lowrank" and cfg.precision == "fp16":
-            raise UserError(
-                f"train.wire {cfg.wire} with allreduce uses error feedback, which does not support fp16 loss scaling; "
-                "set train.precision to fp32 or bf16."
-            )
+        _check_combinations(cfg)
 
     def __init__(self, model: nn.Module, cfg: TrainConfig, steps_per_epoch: int, world: World):
         super().__init__(model, cfg, steps_per_epoch, world)
@@ -239,35 +245,6 @@ class AllReduce(Parallel):
         self._optim.zero_grad()
 
     @property
-    def _is_local(self) -> bool:
-        "True if the step under way is one of local SGD."
-        return self.cfg.sync_every > 1 and self.steps >= self.sync_steps
-
-    def _forward(self, images: Tensor) -> Tensor:
-        with self._ddp.no_sync() if self._is_local or self._accumulating else nullcontext():
-            try:
-                return self._ddp(images)
-            except RuntimeError as e:
-                if "finished reduction" not in str(e):
-                    raise
-                raise UserError(
-                    f"train.model {self.cfg.model} left some of its parameters unused in the last step, and DDP waits "
-                    "for the gradients of all; multiply the unused outputs by 0, or train with strategy gossip."
-                ) from None
-
-    def step(self, loss: Tensor) -> None:
-        "Where machines take unequal parts of a batch, each worker's gradient counts in proportion to its images."
-        super().step(loss if self.weight_in_mean == 1 else loss * self.weight_in_mean)
-
-    def finish(self) -> None:
-        if self._gradients.apply():
-            self._optim.step()
-        self._optim.zero_grad()
-        self._sched.step()
-        if self.steps > self.sync_steps and self.cfg.sync_every > 1 and self.steps % self.cfg.sync_every == 0:
-            average_([in_memory_order(p) for p in self.parameters])
-
-    @property
     def lr(self) -> float:
         return float(self._sched.get_last_lr()[0])
 
@@ -283,23 +260,63 @@ class AllReduce(Parallel):
     def bytes_sent(self) -> float:
         return allreduce_bytes(self, self.workers)
 
-    def state_dict(self) -> dict:
-        state = super().state_dict()
-        state |= {"optimizers": [self._optim.state_dict()], "schedulers": [self._sched.state_dict()]}
-        if isinstance(hook := self._hook_state, PowerSGDState):
-            state["powersgd"] = {"iter": hook.iter} | _memories(hook)
-        elif hook:
-            state |= hook.state_dict()
-        return state
+# %% ../../nbs/algorithms/allreduce.ipynb #21e55da5
+@patch(as_prop=True)
+def _is_local(self: AllReduce) -> bool:
+    "True if the step under way is one of local SGD."
+    return self.cfg.sync_every > 1 and self.steps >= self.sync_steps
 
-    def load_state_dict(self, state: dict) -> None:
-        super().load_state_dict(state)
-        self._optim.load_state_dict(state["optimizers"][0])
-        self._sched.load_state_dict(state["schedulers"][0])
-        if isinstance(hook := self._hook_state, HierarchicalAllReduce):
-            hook.load_state_dict(state)
-        elif hook:
-            saved, here = state["powersgd"], self.world.device
-            hook.iter = saved["iter"]
-            for name, memory in _memories(hook).items():
-                memory.update({bucket: tensor.to(here) for bucket, tensor in saved[name].items()})
+
+@patch
+def _forward(self: AllReduce, images: Tensor) -> Tensor:
+    with self._ddp.no_sync() if self._is_local or self._accumulating else nullcontext():
+        try:
+            return self._ddp(images)
+        except RuntimeError as e:
+            if "finished reduction" not in str(e):
+                raise
+            raise UserError(
+                f"train.model {self.cfg.model} left some of its parameters unused in the last step, and DDP waits "
+                "for the gradients of all; multiply the unused outputs by 0, or train with strategy gossip."
+            ) from None
+
+
+@patch
+def backward(self: AllReduce, loss: Tensor) -> None:
+    "Where machines take unequal parts of a batch, each worker's gradient counts in proportion to its images."
+    super(AllReduce, self).backward(loss if self.weight_in_mean == 1 else loss * self.weight_in_mean)
+
+
+@patch
+def finish(self: AllReduce) -> None:
+    if self._gradients.apply():
+        self._optim.step()
+    self._optim.zero_grad()
+    self._sched.step()
+    if self.steps > self.sync_steps and self.cfg.sync_every > 1 and self.steps % self.cfg.sync_every == 0:
+        average_([in_memory_order(p) for p in self.parameters])
+
+# %% ../../nbs/algorithms/allreduce.ipynb #7c6d51cb
+@patch
+def state_dict(self: AllReduce) -> dict:
+    state = super(AllReduce, self).state_dict()
+    state |= {"optimizers": [self._optim.state_dict()], "schedulers": [self._sched.state_dict()]}
+    if isinstance(hook := self._hook_state, PowerSGDState):
+        state["powersgd"] = {"iter": hook.iter} | _memories(hook)
+    elif hook:
+        state |= hook.state_dict()
+    return state
+
+
+@patch
+def load_state_dict(self: AllReduce, state: dict) -> None:
+    super(AllReduce, self).load_state_dict(state)
+    self._optim.load_state_dict(state["optimizers"][0])
+    self._sched.load_state_dict(state["schedulers"][0])
+    if isinstance(hook := self._hook_state, HierarchicalAllReduce):
+        hook.load_state_dict(state)
+    elif hook:
+        saved, here = state["powersgd"], self.world.device
+        hook.iter = saved["iter"]
+        for name, memory in _memories(hook).items():
+            memory.update({bucket: tensor.to(here) for bucket, tensor in saved[name].items()})

@@ -8,8 +8,8 @@ __all__ = ['MOMENTS', 'Simulated', 'SimulatedGossip', 'SimulatedMachines', 'Alon
 
 # %% ../../nbs/algorithms/simulate.ipynb #8fb1ccca
 import re
-from collections.abc import Generator, Iterable, Sequence
-from contextlib import contextmanager, nullcontext
+from collections.abc import Generator, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from pathlib import Path
 from typing import cast
 
@@ -63,6 +63,8 @@ class _Draws:
 class Simulated(Parallel):
     "Virtual workers in this process. Subclasses hold them; `cfg.simulate` is their number."
 
+    _sharing = 1  # workers whose gradients add up in one replica
+
     def __init__(self, model: nn.Module, cfg: TrainConfig, steps_per_epoch: int, world: World):
         super().__init__(model, cfg, steps_per_epoch, world)
         self.draws = _Draws(cfg.seed, cfg.simulate, world.device)
@@ -71,18 +73,57 @@ class Simulated(Parallel):
     def workers(self) -> int:
         return self.cfg.simulate
 
+    def _turn(self, rank: int) -> AbstractContextManager[Parallel]:
+        "A worker's replica, ready for its batch."
+        raise NotImplementedError
+
+    def _communicate(self) -> Iterator[Parallel]:
+        "End a step after the last turn, yielding each replica that has yet to be updated."
+        raise NotImplementedError
+
+    def local_workers(
+        self, images: Tensor, labels: Tensor
+    ) -> Iterator[tuple[Parallel, Iterable[tuple[Tensor, Tensor]]]]:
+        for rank, (x, y) in enumerate(zip(images.chunk(self.workers), labels.chunk(self.workers))):
+            with (
+                self.draws.of(rank),
+                self._turn(rank) as replica,
+                closing(replica.micro_batches(x, y, self.cfg.accumulate)) as parts,
+            ):
+                yield replica, parts
+        self.steps += 1
+        for replica in self._communicate():
+            yield replica, ()
+
+    def batch_loss(self, losses: Sequence[Tensor]) -> Tensor:
+        by_micro_batch = torch.stack(list(losses)).view(self.workers, -1).unbind(1)
+        return (super().batch_loss(by_micro_batch) * self._sharing).mean()
+
     def train_batch(self, images: Tensor, labels: Tensor) -> Tensor:
         losses = []
-        for rank, (part, wanted) in enumerate(zip(images.chunk(self.workers), labels.chunk(self.workers))):
-            with self.draws.of(rank):
-                losses.append(self._train_worker(rank, part, wanted))
+        for rank, (x, y) in enumerate(zip(images.chunk(self.workers), labels.chunk(self.workers))):
+            with self.draws.of(rank), self._turn(rank) as replica:
+                losses.append(self._train_worker(replica, x, y))
         self.steps += 1
         self.finish()
         return torch.stack(losses).mean()
 
-    def _train_worker(self, rank: int, images: Tensor, labels: Tensor) -> Tensor:
-        "A worker's part of a step; its mean loss."
-        raise NotImplementedError
+    def _train_worker(self, replica: Parallel, images: Tensor, labels: Tensor) -> Tensor:
+        "A worker's part of `train_batch`; its mean loss."
+        if self._sharing == 1 and self.cfg.between == "workers":
+            return replica.train_batch(images, labels)
+        with closing(replica.micro_batches(images, labels, self.cfg.accumulate)) as parts:
+            return replica.batch_loss([replica._micro_step(*part) for part in parts]) * self._sharing
+
+    @torch.no_grad()
+    def finish(self) -> None:
+        for replica in self._communicate():
+            replica.finish()
+
+    @property
+    def has_custom_step(self) -> bool:
+        train_batch, finish = (getattr(method, "__func__", None) for method in (self.train_batch, self.finish))
+        return train_batch is not Simulated.train_batch or finish is not Simulated.finish
 
     def state_dict(self) -> dict:
         return super().state_dict() | {"draws": self.draws.states}
@@ -117,13 +158,17 @@ class _Replicas(Simulated):
         for worker, criterion in zip(self.virtual, criteria, strict=True):
             worker.use_criteria([criterion])
 
-    def _finish_all(self) -> None:
-        "Take the step of every worker, now that all gradients are there."
+    @property
+    def has_custom_step(self) -> bool:
+        return super().has_custom_step or any(worker.has_custom_step for worker in self.virtual)
+
+    def _update_all(self) -> Iterator[Parallel]:
+        "Yield every worker for its update, now that all gradients are there."
         if self.cfg.precision == "fp16":
             self._finite = all(worker._gradients.norm().isfinite() for worker in self.virtual)
         for worker in self.virtual:
             worker.steps += 1
-            worker.finish()
+            yield worker
 
     @property
     def models(self) -> list[nn.Module]:
@@ -189,19 +234,20 @@ class SimulatedGossip(_Replicas):
         strategy = find_strategy(self.cfg.strategy)
         return (_DecentRounds if strategy is DecentDP else strategy)(model, self.cfg, steps_per_epoch, world)
 
-    def _train_worker(self, rank: int, images: Tensor, labels: Tensor) -> Tensor:
+    @contextmanager
+    def _turn(self, rank: int) -> Generator[Parallel]:
         worker = self.virtual[rank]
         all_first = self.cfg.precision == "fp16" or self.steps < self.cfg.full_sync_steps
         with worker.no_sync() if all_first else nullcontext():
-            return worker.train_batch(images, labels)
+            yield worker
 
     @torch.no_grad()
-    def finish(self) -> None:
+    def _communicate(self) -> Iterator[Parallel]:
         together = self.steps <= self.cfg.full_sync_steps
         if together:
             _average([worker._gradients.of_all for worker in self.virtual])
         if together or self.cfg.precision == "fp16":
-            self._finish_all()
+            yield from self._update_all()
         workers = cast(list[Gossip], self.virtual)
         workers[0].engine.finish_rounds([b for worker in workers for b in worker.buckets], self._another_round)
 
@@ -221,7 +267,7 @@ class SimulatedMachines(SimulatedGossip):
 
     def __init__(self, model: nn.Module, cfg: TrainConfig, steps_per_epoch: int, world: World):
         super().__init__(model, cfg, steps_per_epoch, world)
-        self._criteria = [self.criterion] * cfg.simulate
+        self._criteria, self._sharing = [self.criterion] * cfg.simulate, self._each
         self._buffers = [[b.clone() for b in self.model.buffers()] for _ in range(cfg.simulate)]  # of each worker
 
     @property
@@ -245,18 +291,16 @@ class SimulatedMachines(SimulatedGossip):
     def use_criteria(self, criteria: Sequence[Criterion]) -> None:
         self._criteria = criteria
 
-    def _train_worker(self, rank: int, images: Tensor, labels: Tensor) -> Tensor:
+    @contextmanager
+    def _turn(self, rank: int) -> Generator[Parallel]:
         each = self._each
         machine, is_last = self.virtual[rank // each], rank % each == each - 1
         all_first = self.cfg.precision == "fp16" or self.steps < self.cfg.full_sync_steps
         _copy(self._buffers[rank], list(machine.model.buffers()))
         machine.use_criteria([self._criteria[rank]])
-        losses, parts = [], list(zip(images.chunk(self.cfg.accumulate), labels.chunk(self.cfg.accumulate)))
-        for k, part in enumerate(parts, 1):
-            with nullcontext() if is_last and k == len(parts) and not all_first else machine.no_sync():
-                losses.append(machine._micro_step(*part))
+        with nullcontext() if is_last and not all_first else machine.no_sync():
+            yield machine
         _copy(list(machine.model.buffers()), self._buffers[rank])
-        return sum(losses) * each
 
     def take_statistics(self, model: nn.Module) -> None:
         super().take_statistics(model)
@@ -312,16 +356,17 @@ class SimulatedLocalSGD(_Replicas):
     def _worker(self, model: nn.Module, steps_per_epoch: int, world: World) -> Parallel:
         return Alone(model, self.cfg, steps_per_epoch, world)
 
-    def _train_worker(self, rank: int, images: Tensor, labels: Tensor) -> Tensor:
+    @contextmanager
+    def _turn(self, rank: int) -> Generator[Parallel]:
         with self.virtual[rank].no_sync():
-            return self.virtual[rank].train_batch(images, labels)
+            yield self.virtual[rank]
 
     @torch.no_grad()
-    def finish(self) -> None:
+    def _communicate(self) -> Iterator[Parallel]:
         is_local = self.steps > self.sync_steps
         if not is_local:
             _average([worker._gradients.of_all for worker in self.virtual])
-        self._finish_all()
+        yield from self._update_all()
         if is_local and self.steps % self.cfg.sync_every == 0:
             _average([[p.data for p in worker.parameters] for worker in self.virtual])
 
@@ -341,8 +386,9 @@ class SimulatedAllReduce(Simulated):
         self._hierarchy = SimulatedHierarchy(self.parameters, sizes, cfg.wire) if is_hierarchical else None
         in_bf16 = cfg.wire == "bf16" and not has_machines
         self._rounds = in_bf16 or is_hierarchical  # each worker's gradient by itself
+        self._sharing = 1 if self._rounds else cfg.simulate
         change: dict = {"wire": "lowrank" if cfg.wire == "lowrank" else "fp32"}
-        change |= {} if self._rounds else {"accumulate": cfg.accumulate * cfg.simulate}
+        change["accumulate"] = cfg.accumulate * self._sharing
         self._one = AllReduce(self.model, cfg.model_copy(update=change), steps_per_epoch, world)
         # The loss is divided by the workers, too, but a gradient is to overflow where a real worker's does.
         if cfg.precision == "fp16" and not self._rounds:
@@ -354,18 +400,15 @@ class SimulatedAllReduce(Simulated):
     def use_criteria(self, criteria: Sequence[Criterion]) -> None:
         self._criteria = criteria
 
-    def _train_worker(self, rank: int, images: Tensor, labels: Tensor) -> Tensor:
+    @contextmanager
+    def _turn(self, rank: int) -> Generator[Parallel]:
         _copy(self._buffers[rank], list(self.model.buffers()))
         self._one.use_criteria([self._criteria[rank]])
-        parts, losses = list(zip(images.chunk(self.cfg.accumulate), labels.chunk(self.cfg.accumulate))), []
-        for k, (part, wanted) in enumerate(parts):
-            is_last = rank == self.workers - 1 and k == len(parts) - 1 and not self._rounds
-            with nullcontext() if is_last else self._one.no_sync():
-                losses.append(self._one._micro_step(part, wanted))
+        with nullcontext() if rank == self.workers - 1 and not self._rounds else self._one.no_sync():
+            yield self._one
         if self._rounds:
             self._round()
         _copy(list(self.model.buffers()), self._buffers[rank])
-        return sum(losses) * (1 if self._rounds else self.workers)
 
     @property
     def _grads(self) -> list[Tensor]:
@@ -382,7 +425,7 @@ class SimulatedAllReduce(Simulated):
         torch._foreach_zero_(self._grads)
 
     @torch.no_grad()
-    def finish(self) -> None:
+    def _communicate(self) -> Iterator[Parallel]:
         if self._sums:
             _copy(self._sums, self._grads)
             torch._foreach_zero_(self._sums)
@@ -390,7 +433,7 @@ class SimulatedAllReduce(Simulated):
             self._hierarchy.finish(self._grads)
         if self._rounds:
             self._one.steps += 1
-            self._one.finish()
+            yield self._one
 
     @property
     def lr(self) -> float:

@@ -6,11 +6,13 @@
 __all__ = []
 
 # %% ../../nbs/training/trainer.ipynb #78984fdb
+from collections.abc import Iterable
 from dataclasses import replace
 
 import torch
 import torch.distributed as dist
 from loguru import logger
+from torch import Tensor, nn
 
 from ..algorithms.strategy import Parallel, consensus_distance, fix_batchnorm
 from ..core import UserError
@@ -20,10 +22,9 @@ from ..models.loss import make_criteria
 from ..models.model import make_model
 from .batch_split import images_of_workers, of_machines
 from .checkpoint import drop_checkpoints, save_model
-from .evaluation import evaluate
 from .loaders import Loaders, gather_bad_images, local_shards, make_loaders
 from .metrics import is_data_bound
-from .outliers import gather_outliers, traits_of
+from .outliers import gather_outliers
 from .progress import is_batchnorm_fixed
 from .resuming import TrainState, resume
 from .run import Run
@@ -113,16 +114,16 @@ class Trainer:
         "True after every `eval_every` epochs, and at the end."
         return self.is_done() or self.progress.epochs % self.cfg.eval_every == 0
 
-    def validate(self, train_metrics: dict) -> None:
-        "Evaluate and save the averaged model, and log the result with the finished epoch's training metrics."
+    def calibration_images(self) -> Iterable[Tensor]:
+        "Batches that recalibrate BatchNorm after an epoch; none once its statistics are fixed."
+        return () if is_batchnorm_fixed(self.cfg, self.progress.epochs - 1) else self.loaders.calibration_images()
+
+    def report(self, model: nn.Module, metrics: dict, traits: list) -> None:
+        "Log a validated epoch, and save the averaged model with the outlier statistics of its `traits_of`."
         run, parallel, classes = self.run, self.parallel, self.run.plan.data.classes
-        is_fixed = is_batchnorm_fixed(self.cfg, self.progress.epochs - 1)
-        model = parallel.averaged(() if is_fixed else self.loaders.calibration_images())
-        with traits_of(model, len(classes)) as traits:
-            scores = evaluate(model, self.loaders.val, len(classes))
         outliers = gather_outliers(traits)
         seconds = None if self.cfg.simulate else self.progress.train_seconds
-        line = dict(epoch=self.progress.epochs, step=parallel.steps, train_seconds=seconds, **train_metrics, **scores)
+        line = dict(epoch=self.progress.epochs, step=parallel.steps, train_seconds=seconds, **metrics)
         line |= dict(
             consensus=consensus_distance(parallel.models), lr=parallel.lr, bytes_sent=round(parallel.bytes_sent)
         )
