@@ -209,6 +209,7 @@ website:
         contents:
           - benchmarks/60_bench.ipynb
           - benchmarks/steps.ipynb
+          - benchmarks/sleeping.ipynb
           - benchmarks/61_loaderbench.ipynb
           - benchmarks/62_wirebench.ipynb
           - benchmarks/63_netbench.ipynb

@@ -196,6 +196,7 @@ _SETTINGS = {  # in a key -> for a reader
     r"overlap (\d+)": r"\1-step overlap",
     "between machines": "between machines",
     r"(\d+) rounds": r"\1 gossip rounds",
+    "every auto": "automatic schedule",
     "auto rounds": "automatic gossip rounds",
     "every auto": "automatic schedule",
     "ATC|atc": "adapt-then-combine",

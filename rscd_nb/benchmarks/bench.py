@@ -59,6 +59,8 @@ METHODS: dict[str, dict] = {
     },
 }
 MORE_METHODS: dict[str, dict] = {  # that are timed where they are asked for
+    "Gossip auto": {"strategy": "gossip", "wire": "int2", "sync_every": "auto"},
+    "Gossip auto between machines": {"strategy": "gossip", "wire": "int2", "sync_every": "auto", "between": "machines"},
     "local SGD 16": settings_of("local-sgd", sync_every=16),
     "DiLoCo int4 30": settings_of("diloco", sync_every=30),
     "DDP inside machines": {"strategy": "inside"},  # and nothing between them
@@ -73,6 +75,9 @@ MORE_METHODS: dict[str, dict] = {  # that are timed where they are asked for
         for order in ("awc", "atc")
     },
 }
+
+# %% ../../nbs/benchmarks/60_bench.ipynb #09fc97c1
+AUTO_STEPS = 128  # timed steps of an automatic schedule, after half as many in which it settles
 
 # %% ../../nbs/benchmarks/60_bench.ipynb #cc8c2e7a
 def method_words(
@@ -317,12 +322,15 @@ Out = Annotated[Path, typer.Option(parser=expand, help="Folder for the record, t
 # %% ../../nbs/benchmarks/60_bench.ipynb #726693de
 def chosen(
     names: str,  # of methods, separated by commas
+    more: bool = True,  # whether the bench can time MORE_METHODS
 ) -> list[str]:  # raises UserError
     "Methods that the command line names."
     methods = [m.strip() for m in names.split(",")]
     for name in methods:
         if name not in METHODS | MORE_METHODS:
             raise UserError(f"there is no method {name!r}: {nearest(name, METHODS | MORE_METHODS)}")
+        if name in MORE_METHODS and not more:
+            raise UserError(f"only rscd bench network times {name!r}; leave it out of --methods.")
     return methods
 
 

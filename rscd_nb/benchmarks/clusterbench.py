@@ -394,7 +394,7 @@ def command(
     """
     if methods == "list":
         return print("\n".join(METHODS))
-    names = chosen(methods) if methods else TIMED
+    names = chosen(methods, more=False) if methods else TIMED
     cfg = load_config(None, train, tuple(set or ())).train
     cluster = Cluster.from_slurm() if slurm else None
     if cluster:

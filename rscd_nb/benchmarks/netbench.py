@@ -17,7 +17,7 @@ import pandas as pd
 import typer
 
 from rscd_nb.benchmarks.bench import (
-    METHODS, MORE_METHODS, Batch, Crop, Journal, Model, Out, Workers, announce, bench_names, chosen, circumstances, going_on, interleaved, method_words, save_bench, with_settings,
+    AUTO_STEPS, METHODS, MORE_METHODS, Batch, Crop, Journal, Model, Out, Workers, announce, bench_names, chosen, circumstances, going_on, interleaved, method_words, save_bench, with_settings,
 )  # fmt: skip
 from ..core import UserError, check_folder, parse_rate, parse_seconds, rate_name, read_jsonl
 from ..methods import colour_of_label
@@ -25,26 +25,28 @@ from ..jobs.netlab import Network, measure_latency, measure_speed, network
 
 # %% ../../nbs/benchmarks/63_netbench.ipynb #549aae3a
 def _block(
-    net: Network, mbit: float | None, method: dict, base: dict, seconds: float, delays: np.ndarray, world, sleep: float
+    net: Network, mbit: float | None, method: dict, base: dict, seconds: float, delays: np.ndarray, world, sleep: float, scale: int
 ) -> dict:
     "Time one method for about `seconds`; seconds per step (the slowest worker's) and this worker's bytes per step."
     import torch.distributed as dist
 
+    from rscd_nb.benchmarks.sleeping import link_scale
     from rscd_nb.benchmarks.steps import set_up, time_steps
 
+    smaller = link_scale(scale, method.get("wire"))
     if world.rank == 0:
         net.limit(None)
-    parallel, images, labels = set_up(method, base, world, sleep=sleep)
+    parallel, images, labels = set_up(method, base, world, sleep=sleep, scale=scale)
     dist.barrier()
     if world.rank == 0:
-        net.limit(mbit)
+        net.limit(mbit and mbit / smaller)
     dist.barrier()
     sent = net.bytes_sent(world.rank)
     timed = time_steps(parallel, images, labels, seconds, delays[:, world.rank])
     parallel.close()
     dist.barrier()
-    sent = (net.bytes_sent(world.rank) - sent) / parallel.steps
-    return timed | {"bytes": sent} | ({"theory": sent} if net.per_machine > 1 else {})  # which tells nothing of a shared cable
+    sent = smaller * (net.bytes_sent(world.rank) - sent) / parallel.steps
+    return timed | {"bytes": sent, "theory": sent if net.per_machine > 1 else smaller * timed["theory"]}  # which tells nothing of a shared cable
 
 # %% ../../nbs/benchmarks/63_netbench.ipynb #fc7b111b
 def _turns(rates: list[float | None], methods: Iterable[str], blocks: int) -> list[tuple[float | None, int, str]]:
@@ -64,7 +66,7 @@ def _first_left(turns: list[tuple[float | None, int, str]], done: list[dict], al
 
 def _worker(
     net: Network, rates: list[float | None], methods: dict, base: dict, blocks: int, seconds: float, delays: np.ndarray, journal: Journal, title: str,
-    sleep: float,
+    sleep: float, scale: int,
 ) -> list[dict]:
     "All rates, all methods, in turns."
     import signal
@@ -82,7 +84,7 @@ def _worker(
     logger.remove()
     turns, speeds = _turns(rates, methods, blocks), {}
     with process_group(World.from_env("cpu"), 600) as world:
-        measure = lambda mbit, block, name: _block(net, mbit, methods[name], base, seconds, np.roll(delays, -100 * block, axis=0), world, sleep)
+        measure = lambda mbit, block, name: _block(net, mbit, methods[name], base, seconds, np.roll(delays, -100 * block, axis=0), world, sleep, scale)
         if 0 < (done := len(journal.turns)) < len(turns):
             journal.keep(_first_left(turns, journal.turns, measure(*turns[done][:2], "compute only")["seconds"]), writes=world.rank == 0)
             if len(journal.turns) < done and world.rank == 0:
@@ -92,9 +94,9 @@ def _worker(
             bar.set_postfix_str(f"{name} at {mbit or 'unlimited'} Mbit/s", refresh=False)
             if mbit not in speeds:
                 if world.rank == 0:
-                    net.limit(mbit)
+                    net.limit(mbit and mbit / scale)
                 far = net.per_machine  # the first worker of the second machine
-                speeds[mbit] = {"speed": sorted(measure_speed((mbit or 2000) / 8, far) for _ in range(3))[1], "latency": measure_latency(far)}
+                speeds[mbit] = {"speed": scale * sorted(measure_speed((mbit / scale if mbit else 2000) / 8, far) for _ in range(3))[1], "latency": measure_latency(far)}
             row = {"mbit": mbit, **speeds[mbit], "method": name, "block": block, "rank": world.rank} | measure(mbit, block, name)
             dist.all_gather_object(rows := [None] * world.size, row)
             journal.add(writes=world.rank == 0, rows=rows)
@@ -112,6 +114,8 @@ def likely_step(
     latency: float = 0.0,  # seconds
 ) -> float:  # seconds
     "A rough guess at a step's time, to tell how long a bench will take: nothing is hidden behind computing."
+    if method.get("sync_every") == "auto":
+        return alone
     bits = {"fp32": 32, "bf16": 16, "int8": 8, "int4": 4}.get(method.get("wire", "fp32"), 2)
     messages = {"none": 0.0, "allreduce": 2 * (workers - 1) / workers}.get(method["strategy"], 1.0)
     exchange = messages * size * bits / 32 * 8e-6 / (mbit or 10_000) + 4 * latency * (messages > 0)
@@ -149,23 +153,25 @@ def bench_network(
     sleep: float = 0.0,  # seconds that the model sleeps in a step, in place of computing; 0: it computes
 ) -> dict:  # the record; raises UserError
     "Time every method at every speed, in turns."
-    from rscd_nb.benchmarks.steps import check_methods  # and torch, which reports on a bench do without
+    from rscd_nb.benchmarks.sleeping import scale_for
+    from rscd_nb.benchmarks.steps import check_methods, seconds_alone  # and torch, which reports on a bench do without
 
     methods = {"compute only": METHODS["compute only"]} | (methods or METHODS)
     speeds = [parse_rate(r) for r in rates]
     per_machine = _per_machine(workers, machines)
     base = _base(model, crop, batch * workers, per_machine, width)
     check_methods(methods, base, workers)
+    scale = scale_for(seconds_alone(base, workers)[1] // 4) if sleep else 1
     rng = np.random.default_rng(0)
     delays = np.zeros((1000, workers)) if straggle else np.zeros((0, workers))
     if straggle:
         late = np.concatenate([rng.permutation(workers) for _ in range(1000)])[:1000]  # each as often as the others, in any few steps
         delays[np.arange(1000), late] = straggle
     with network(workers, latency=latency, per_machine=per_machine) as net, circumstances(journal=(journal := Journal(kept))) as facts:
-        turns = net.run_workers(_worker, net, speeds, methods, base, blocks, seconds, delays, journal, title, sleep)[0]
+        turns = net.run_workers(_worker, net, speeds, methods, base, blocks, seconds, delays, journal, title, sleep, scale)[0]
     setting = {"workers": workers, "model": model, "crop": crop, "batch": batch, "threads": 1, "straggle": straggle, "latency": latency}
     setting |= ({"machines": machines} if machines else {}) | ({"width": width} if width != 32 else {})
-    setting |= {"sleep": sleep} if sleep else {}
+    setting |= {"sleep": sleep, "scale": scale} if sleep else {}
     return {"kind": "bench-network", **setting, **facts, "methods": methods, "rows": [row for turn in turns for row in turn["rows"]]}
 
 
@@ -194,7 +200,7 @@ def expected_seconds(
     (alone, size), total = seconds_alone(base, workers), 0.0
     for mbit, _, name in turns[done:]:
         step, every = likely_step(methods[name], sleep or alone, size, workers, mbit, latency), methods[name].get("sync_every", 1)
-        total += 0.3 + step * (max(2, every) + every + max(4, every, min(32, seconds / step)))  # as `time_steps` has it, and setting up
+        total += 0.3 + step * (1.5 * AUTO_STEPS if every == "auto" else max(2, every) + every + max(4, every, min(32, seconds / step)))  # as `time_steps` has it, and setting up
     return total
 
 # %% ../../nbs/benchmarks/63_netbench.ipynb #4b983e3c
@@ -325,7 +331,7 @@ KINDS = ("All-Reduce", "All-Reduce, compressed", "Gossip, full precision", "Goss
 
 def _kinds(record: dict, of: Container[str] | None) -> dict[str, list[str]]:
     "Methods in words of each kind that exchange at every step; of compressed ones, those in `of`."
-    rules = {method_words(method): method for method in record["methods"].values() if max(method.get("sync_every", 1), method.get("every", 1)) == 1}
+    rules = {method_words(method): method for method in record["methods"].values() if method.get("sync_every", 1) == method.get("every", 1) == 1}
     known = lambda strategy, full: [w for w, rule in rules.items() if rule["strategy"] == strategy and rule.get("wire", "fp32") != "fp32" and (of is None or w in of)]
     full = [[w for w in names if w in rules] for names in (["All-Reduce"], ["Gossip fp32", "decent-dp"])]
     return dict(zip(KINDS, (full[0], known("allreduce", "All-Reduce"), full[1], known("gossip", "Gossip fp32"))))
@@ -378,7 +384,7 @@ def command(
     machines: Annotated[int | None, typer.Option(help="Number of machines; the workers of a machine share its link. By default each worker has its own.", min=1)] = None,
     width: Annotated[int, typer.Option(help="Channels of narrow_resnet's first stage.", min=8)] = 32,
     sleep: Annotated[
-        str, typer.Option(metavar="TIME", help="Sleep this long in each step instead of computing, such as 30ms.")
+        str, typer.Option(metavar="TIME", help="Sleep this long in each step instead of computing, such as 60ms; model and link are scaled down alike.")
     ] = "0",
 ):
     """Seconds per step of every method on an emulated slow network (needs iproute2, and root or user namespaces).
@@ -387,7 +393,7 @@ def command(
     """
     if methods == "list":
         return print("\n".join(METHODS | MORE_METHODS))
-    names = chosen(methods) if methods else list(METHODS)
+    names = chosen(methods) if methods else [*METHODS, *["Gossip auto"] * bool(parse_seconds(sleep))]
     check_folder(out)
     setting = {"rates": rates.split(","), "workers": workers, "methods": {m: (METHODS | MORE_METHODS)[m] for m in names}, "latency": parse_seconds(latency)}
     setting |= {"model": model, "crop": crop, "batch": batch, "blocks": blocks} | ({"machines": machines} if machines else {}) | ({"width": width} if width != 32 else {})

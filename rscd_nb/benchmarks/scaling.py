@@ -184,7 +184,7 @@ def command(
     """
     check_folder(out)
     setting = {"workers": numbers(workers, "--workers"), "rates": rates.split(","), "latencies": latencies.split(",")}
-    setting |= {"methods": chosen(methods) if methods else SCALED, "blocks": blocks, "seconds": seconds}
+    setting |= {"methods": chosen(methods, more=False) if methods else SCALED, "blocks": blocks, "seconds": seconds}
     with going_on(out, "scaling", setting) as folder:
         record = bench_scaling(**setting, kept=folder)
         table = errors_table(record)

@@ -19,9 +19,12 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
+from ..algorithms.allreduce import BUCKET_MB
 from ..algorithms.registry import make_parallel
 from ..algorithms.simulate import Alone
 from ..algorithms.strategy import Parallel
+from .bench import AUTO_STEPS
+from .sleeping import SleepingModel
 from ..config import TrainConfig
 from ..core import UserError, cores
 from ..distributed.data_parallel import GossipDataParallel
@@ -31,46 +34,6 @@ from ..distributed.options import rounds_for
 from ..distributed.process_group import World
 from ..models.model import make_model
 from ..training.train import check_shapes, check_training
-
-# %% ../../nbs/benchmarks/steps.ipynb #2974bc6d
-class _Sleep(torch.autograd.Function):
-    "Passes a tensor on after some time, and gives a weight a gradient."
-
-    @staticmethod
-    def forward(ctx: Any, passed: Tensor, weight: Tensor, gradient: Tensor, seconds: float) -> Tensor:
-        ctx.gradient, ctx.seconds = gradient, seconds
-        time.sleep(seconds / 3)
-        return passed.clone()
-
-    @staticmethod
-    def backward(ctx: Any, *passed: Tensor) -> tuple[Tensor, Tensor, None, None]:
-        time.sleep(2 * ctx.seconds / 3)
-        return passed[0], ctx.gradient.clone(), None, None
-
-
-class _SleepingLayer(nn.Module):
-    "One tensor of weights, with its share of the time."
-
-    def __init__(self, weight: nn.Parameter, seconds: float) -> None:
-        super().__init__()
-        self.weight, self.seconds, self.gradient = weight, seconds, torch.randn_like(weight)
-
-    def forward(self, passed: Tensor) -> Tensor:
-        return _Sleep.apply(passed, self.weight, self.gradient, self.seconds)
-
-
-class _Sleeping(nn.Module):
-    "A model's weights without its arithmetic, on a CPU: both passes together sleep for `seconds`."
-
-    def __init__(self, model: nn.Module, inputs: Tensor, seconds: float) -> None:
-        super().__init__()
-        with torch.no_grad():
-            self.shape = model.eval()(inputs[:1]).shape[1:]  # of the output for one input
-        weights = [weight for weight in model.parameters() if weight.requires_grad]
-        self.layers = nn.Sequential(*(_SleepingLayer(weight, seconds / len(weights)) for weight in weights))
-
-    def forward(self, inputs: Tensor) -> Tensor:
-        return self.layers(inputs.new_zeros(len(inputs), *self.shape, dtype=torch.float32))
 
 # %% ../../nbs/benchmarks/steps.ipynb #60778430
 def random_batch(
@@ -96,7 +59,8 @@ class InScript(Alone):
         self._wrapped = GossipDataParallel(
             self.model,
             compression=cfg.wire,
-            order=cfg.order,
+            order=None if cfg.streams else cfg.order,
+            sync_every=cfg.sync_every,
             topology=cfg.topology,
             between=cfg.between,
             rounds_per_step=None if cfg.rounds_per_step == "auto" else cfg.rounds_per_step,
@@ -109,10 +73,16 @@ class InScript(Alone):
     def bytes_sent(self) -> int:
         return self._wrapped.bytes_sent
 
+    @property
+    def schedules(self) -> list[dict[str, Any]]:
+        return self._wrapped.schedules
+
     def close(self) -> None:
         for bucket in self._wrapped.engine.buckets:
             bucket.wait()
             bucket.exchange.close()
+            if bucket.stream and bucket.stream.pacer:
+                bucket.stream.pacer.close()
 
 
 class Inside(Alone):
@@ -157,16 +127,21 @@ def set_up(
     world: World,  # this process among the workers
     classes: int = 27,  # outputs of the model
     sleep: float = 0.0,  # seconds that the model sleeps in a step, in place of computing; 0: it computes
+    scale: int = 1,  # by which a sleeping model is smaller
 ) -> tuple[Parallel, Tensor, Tensor]:  # the strategy; inputs and targets of this worker, on its device
     "A method around a new model, and the batch that it is fed at every step."
     cfg = TrainConfig(**base | {k: v for k, v in method.items() if (k, v) != ("strategy", "none")})
     gc.collect()  # the method before: models, hooks and optimizers refer to each other
     torch.manual_seed(0)
-    make = _MAKERS.get(method["strategy"], make_parallel)
+    is_auto = (cfg.strategy, cfg.sync_every) == ("gossip", "auto")  # a script measures its link after the set-up
+    make = InScript if is_auto else _MAKERS.get(method["strategy"], make_parallel)
     own = torch.Generator().manual_seed(world.rank)
     images, labels = random_batch(cfg, classes, cfg.batch_size // world.size, own)
     model = make_model(cfg, classes)
-    parallel = make(_Sleeping(model, images, sleep) if sleep else model, cfg, 1000, world)
+    has_ddp_buckets = cfg.strategy in ("allreduce", "decent-dp") and cfg.wire in ("fp32", "bf16")
+    if scale > 1 and (cfg.bucket_mb or has_ddp_buckets):
+        cfg = cfg.model_copy(update={"bucket_mb": (cfg.bucket_mb or BUCKET_MB) / scale})
+    parallel = make(SleepingModel(model, images, sleep, scale, cfg.wire) if sleep else model, cfg, 1000, world)
     return parallel, images.to(world.device), labels.to(world.device)
 
 
@@ -211,7 +186,7 @@ def time_steps(
     parallel: Parallel,  # a method around a new model, as `set_up` gives
     images: Tensor,  # of this worker, (B, 3, H, W)
     labels: Tensor,  # (B,)
-    seconds: float,  # of the measured steps, about: at most 32 or `sync_every`, in whole periods of the topology
+    seconds: float,  # of the measured steps, about: at most 32 or `sync_every`, in whole periods; 128 with auto
     delays: Sequence[float] = (),  # seconds that this worker is late, by step; none: never
 ) -> dict:  # seconds a step (the slowest worker's), their number, and bytes a step by the method's own arithmetic
     "Time a method's steps; all workers together."
@@ -229,6 +204,10 @@ def time_steps(
             parallel.train_batch(images, labels)
         return slowest(clock(device) - began, device) / steps
 
+    if every == "auto":  # the schedule settles first
+        per_step = run(AUTO_STEPS, lead=AUTO_STEPS // 2)
+        timed = {"seconds": per_step, "steps": AUTO_STEPS, "theory": parallel.bytes_sent / parallel.steps}
+        return timed | {"schedules": parallel.schedules}
     topology = getattr(parallel, "topology", None)
     period = every * (len(topology.rounds) if topology else 1)  # rounds may differ: some stay within a node
     if is_gpu(device):  # NCCL connects two workers at their first message

@@ -306,7 +306,7 @@ def command(
     Example: rscd bench timeline --rate 1gbit
     """
     check_folder(out)
-    setting = (rate, workers, chosen(methods) if methods else SHOWN, model, crop, batch, steps)
+    setting = (rate, workers, chosen(methods, more=False) if methods else SHOWN, model, crop, batch, steps)
     with going_on(out, "timeline", setting) as folder:
         record = bench_timeline(*setting, kept=folder / "turns.jsonl")
         saved = save_bench(record, draw_timeline(record)[0].figure, out / "timeline.json")
