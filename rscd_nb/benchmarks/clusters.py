@@ -36,7 +36,8 @@ def _refuse_noise(record: dict) -> None:  # raises UserError
 def _step_seconds(record: dict, rows: pd.DataFrame) -> dict[tuple, float]:
     "Seconds a step by kind of method: the median of its turns in a round, then of the rounds."
     medians: dict = rows.groupby(["method", "block"])["seconds"].median().groupby("method").median().to_dict()
-    return {kind_of(record["methods"][name]): float(seconds) for name, seconds in medians.items()}
+    fixed = [name for name in medians if record["methods"][name].get("sync_every") != "auto"]  # auto has no forecast
+    return {kind_of(record["methods"][name]): float(medians[name]) for name in fixed}
 
 
 def _link(record: dict, name: str) -> Link | None:  # None: the cluster has none such

@@ -40,7 +40,7 @@ from ..models.gpt import GPT, encode, random_batch
 _MODEL = {"context": 64, "width": 96, "depth": 2, "heads": 4}
 
 
-def _texts() -> tuple[Tensor, Tensor]:
+def texts() -> tuple[Tensor, Tensor]:
     "Characters for training, and every twentieth paragraph for validation."
     paragraphs = list(dict.fromkeys("\n\n".join(topics.values()).split("\n\n")))
     training = [paragraph for k, paragraph in enumerate(paragraphs) if k % 20]
@@ -76,7 +76,7 @@ def _steps_of(contender: _Contender, steps: int, lr: float, seed: int) -> Iterat
     optimizer = torch.optim.AdamW(model.parameters(), lr, betas=(0.9, 0.95), weight_decay=0.1, fused=True)
     warm_up = max(1, steps // 10)
     schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda k: min((k + 1) / warm_up, 1 - k / steps))
-    text, draw = _texts()[0], torch.Generator().manual_seed(1000 * seed + dist.get_rank())
+    text, draw = texts()[0], torch.Generator().manual_seed(1000 * seed + dist.get_rank())
     for _ in range(steps):
         inputs, targets = random_batch(text, contender.batch, _MODEL["context"], draw)
         optimizer.zero_grad()
@@ -101,7 +101,7 @@ def _validation_loss(model: Any, text: Tensor) -> float:  # nats a character
 
 def _train(contender: _Contender, steps: int, lr: float, seed: int) -> list[tuple[int, float]]:
     "Validation loss after each eighth of the steps."
-    text, scored = _texts()[1], {math.ceil(steps * k / 8) for k in range(1, 9)}
+    text, scored = texts()[1], {math.ceil(steps * k / 8) for k in range(1, 9)}
     models = enumerate(_steps_of(contender, steps, lr, seed), start=1)
     return [(step, _validation_loss(model, text)) for step, model in models if step in scored]
 
@@ -209,7 +209,7 @@ def _bench_language(
     with network(4, per_machine=2) as net:
         rows = net.run_workers(_in_worker, _train_all, steps, seeds, journal)[0]
     setting = {"mbit": mbit, "latency": latency, "seconds": seconds, "tuning_seed": _TUNING_SEED, "model": _MODEL}
-    setting |= {"weights": sum(p.numel() for p in GPT(**_MODEL).parameters()), "characters": len(_texts()[0])}
+    setting |= {"weights": sum(p.numel() for p in GPT(**_MODEL).parameters()), "characters": len(texts()[0])}
     methods = {label: asdict(contender) for label, contender in _CONTENDERS.items()}
     return {"kind": "bench-language", **setting, **facts, "methods": methods, "timed": timed, "rows": rows}
 
