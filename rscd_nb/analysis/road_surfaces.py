@@ -6,25 +6,25 @@
 __all__ = []
 
 # %% ../../nbs/analysis/road_surfaces.ipynb #2283f145
+import math
+
 import matplotlib.pyplot as plt
 import pandas as pd
 from matplotlib.figure import Figure
 
-from .runs import Run
+from .number_format import counted, plain, points, with_margin
+from .runs import Run, Setting
+from .statistics import interval
 from ..benchmarks.cost import Link, Machines, resnet50_step_seconds
 from ..benchmarks.netbench import network_table
+from ..data.rscd import CLASSES
+from ..files import project_folder
 from ..methods import colour_of_label, line_styles
 
 # %% ../../nbs/analysis/road_surfaces.ipynb #7d53cb4a
 ALLREDUCE, HIERARCHICAL, DECENT = "All-Reduce", "hierarchical All-Reduce", "decent-dp"
 MACHINES, WORKERS = "gossip between machines", "gossip between workers"
-ARMS = {  # label by arm of a sweep
-    "allreduce": ALLREDUCE,
-    "hierarchical_int4": HIERARCHICAL,
-    "decent_dp": DECENT,
-    "gossip_machines": MACHINES,
-    "gossip_workers": WORKERS,
-}
+LABELS = (ALLREDUCE, HIERARCHICAL, DECENT, MACHINES, WORKERS)
 TIMED = {  # label by method of `rscd bench network`
     "compute only": "compute only",
     "DDP": ALLREDUCE,
@@ -35,27 +35,146 @@ TIMED = {  # label by method of `rscd bench network`
     "DDP PowerSGD 8": "PowerSGD",
     "DiLoCo int4 16 between machines": "DiLoCo",
 }
-TUNING_SEED = 9  # selects learning rates, and is in no comparison
 
 # %% ../../nbs/analysis/road_surfaces.ipynb #8a8d357e
+def _label(run: Run) -> str | None:
+    "Which of the study's methods a run uses, if any."
+    rule = run.rule
+    by_machines = rule["between"] == "machines"
+    if rule["strategy"] == "allreduce" and rule["sync_every"] == 1:
+        return HIERARCHICAL if by_machines else ALLREDUCE if rule["wire"] == "fp32" else None
+    return {"decent-dp": DECENT, "gossip": MACHINES if by_machines else WORKERS}.get(rule["strategy"])
+
+
+def _condition(run: Run) -> tuple[float, bool]:
+    "Dirichlet alpha, which is inf for an IID split, and whether both mitigations are on."
+    data, rule = run.record["config"]["data"], run.rule
+    alpha = float(data["alpha"]) if data["partition"] == "dirichlet" else math.inf
+    return alpha, rule["fix_bn"] is not None and rule["logit_adjustment"] > 0
+
+
+def _largest_comparison(runs: list[Run], model: str) -> list[Run]:
+    "The runs of a model that differ only in method, condition and seed, and include All-Reduce and another method."
+    groups: dict[Setting, list[Run]] = {}
+    for run in runs:
+        config = run.record["config"]
+        is_model = config["train"]["model"].rpartition(":")[2] == model
+        if is_model and config["data"]["partition"] in ("iid", "dirichlet") and _label(run):
+            groups.setdefault(run.setting._replace(split="", partition_seed=0), []).append(run)
+
+    def size(group: list[Run]) -> tuple[bool, int, int]:  # a trial that `max_steps` ends comes last
+        return group[0].setting.max_steps is None, len({(_label(run), _condition(run)) for run in group}), len(group)
+
+    return max((group for group in groups.values() if {*map(_label, group)} > {ALLREDUCE}), key=size, default=[])
+
+# %% ../../nbs/analysis/road_surfaces.ipynb #ff01f915
+def _variant(run: Run, *ignored: str) -> tuple:
+    "The settings of a run's method, without those of its condition."
+    ignored += ("decode_threads", *(("fix_bn", "logit_adjustment") if _condition(run)[1] else ()))
+    rule = run.rule | dict.fromkeys(ignored)
+    return tuple((key, value) for key, value in rule.items() if value)
+
+
+def study_runs(
+    runs: list[Run],  # of any settings
+    model: str,  # such as resnet50
+) -> list[Run]:  # empty unless All-Reduce can be compared with another method
+    "The runs of the comparison, with one variant of each method."
+    group, rates = _largest_comparison(runs, model), {}
+    for run in group:
+        rates.setdefault((run.seed, _condition(run), _variant(run, "lr")), set()).add(run.rule["lr"])
+    tuning = {seed for (seed, *_), tried in rates.items() if len(tried) > 1}
+    chosen = []
+    for label in LABELS:
+        mine, variants = [run for run in group if _label(run) == label], {}
+        for run in [run for run in mine if run.seed not in tuning] or mine:
+            variants.setdefault(_variant(run), []).append(run)
+        chosen += max(variants.values(), key=lambda some: (len(some), sum(run.top1 for run in some)), default=[])
+    return chosen
+
+# %% ../../nbs/analysis/road_surfaces.ipynb #17f8cc9c
 def final_scores(
     runs: list[Run],  # of any settings
-    model: str,  # resnet50 or narrow_resnet
+    model: str,  # such as resnet50
 ) -> pd.DataFrame:  # a row per run; alpha is inf for an IID split, and gain is in points of top-1 above All-Reduce
-    "Final accuracy of the runs on the pavement photographs."
-    rows = []
-    for run in runs:
-        if run.record["arm"] not in ARMS:
-            continue
-        data, train = run.record["config"]["data"], run.record["config"]["train"]
-        if run.setting.data == "pavements" and train["model"].endswith(model) and run.seed != TUNING_SEED:
-            alpha = data["alpha"] if data["partition"] == "dirichlet" else float("inf")
-            condition = {"alpha": alpha, "remedies": train["fix_bn"] is not None, "seed": run.seed}
-            rows.append({"label": ARMS[run.record["arm"]], **condition, **run.record["final"]})
-    scores, pair = pd.DataFrame(rows), ["alpha", "remedies", "seed"]
+    "Final accuracy of the `study_runs`."
+    pair = ["alpha", "remedies", "seed", "partition_seed"]
+    rows = [
+        (_label(run), *_condition(run), run.seed, run.setting.partition_seed, run.top1, run.record["final"]["top5"])
+        for run in study_runs(runs, model)
+    ]
+    scores = pd.DataFrame(rows, columns=["label", *pair, "top1", "top5"]).drop_duplicates(["label", *pair])
     reference = scores[scores["label"] == ALLREDUCE].set_index(pair)["top1"]
     scores["gain"] = scores["top1"] - scores.join(reference.rename("reference"), on=pair)["reference"]
-    return scores[["label", *pair, "top1", "top5", "gain"]].sort_values(pair, ignore_index=True)
+    return scores.sort_values(pair, ignore_index=True)
+
+# %% ../../nbs/analysis/road_surfaces.ipynb #59a69e32
+def _condition_name(alpha: float, remedies: bool) -> str:
+    return ("IID" if math.isinf(alpha) else f"Dirichlet({alpha:g})") + " with mitigations" * bool(remedies)
+
+
+def _by_condition(scores: pd.DataFrame) -> dict[str, pd.DataFrame]:
+    "The scores of each condition by its name, from IID to the strongest skew."
+    scores = scores.sort_values(["remedies", "alpha"], ascending=[True, False])
+    names = pd.Series([*map(_condition_name, scores["alpha"], scores["remedies"])], index=scores.index)
+    return {name: scores[names == name] for name in names.unique()}
+
+
+def accuracy_table(
+    scores: pd.DataFrame,  # by `final_scores`
+    published: pd.DataFrame | None = None,  # the rows of published.csv
+    mark: str = "",  # before the name of each method in `scores`
+) -> pd.DataFrame:  # ready to print
+    "Top-1 and top-5 accuracy in percent, with 95 % confidence intervals."
+    rows: dict[str, dict[str, str]] = {mark + label: {} for label in LABELS if label in {*scores["label"]}}
+    columns = {f"{name}, top-{k}": (name, f"top{k}") for name in _by_condition(scores) for k in (1, 5)}
+    for column, (name, metric) in columns.items():
+        for label, values in _by_condition(scores)[name].groupby("label")[metric]:
+            rows[f"{mark}{label}"][column] = with_margin(*interval(values), digits=1)
+    if published is not None:
+        original = published.groupby(["images", "method"]).first()
+        for label, method in {ALLREDUCE: "All-Reduce", DECENT: "decentralized"}.items():
+            row = rows[f"*original, RSCD subset: {label}*"] = {}
+            for column, (name, metric) in columns.items():
+                score = original[metric].get((name.replace("IID", "even split"), method), math.nan)
+                row[column] = "-" if math.isnan(score) else f"*{score:.1f}*"
+    return pd.DataFrame({"method": name} | dict.fromkeys(columns, "-") | row for name, row in rows.items())
+
+# %% ../../nbs/analysis/road_surfaces.ipynb #a5f215aa
+def _gain_table(scores: pd.DataFrame, runs: list[Run]) -> pd.DataFrame:
+    "Each method's paired difference from All-Reduce by condition, and its median step time."
+    rows = []
+    for label in dict.fromkeys(map(_label, runs)):
+        row = {"method": label}
+        for name, some in _by_condition(scores).items():
+            gains = some[some["label"] == label]["gain"].dropna()
+            is_compared = len(gains) and label != ALLREDUCE
+            row[name] = f"{points(*interval(gains))} ({counted(len(gains), 'seed')})" if is_compared else "-"
+        timed = [run.record for run in runs if _label(run) == label and not run.untimed]
+        seconds = pd.Series([record["times"]["train_seconds"] / record["steps"] for record in timed])
+        rows.append(row | {"step time (ms)": f"{1000 * seconds.median():.0f}" if timed else "-"})
+    return pd.DataFrame(rows)
+
+
+def resnet50_section(
+    runs: list[Run],  # of any settings
+) -> str:  # Markdown; empty unless All-Reduce and another method trained ResNet-50
+    "The study's comparison of ResNet-50, beside the published figures if the data set is RSCD."
+    if not (chosen := study_runs(runs, "resnet50")):
+        return ""
+    setting, scores = chosen[0].setting, final_scores(runs, "resnet50")
+    is_rscd = {*setting.classes} == {*CLASSES} and setting.recipe is None
+    published = pd.read_csv(project_folder() / "reports/records/published.csv") if is_rscd else None
+    parts = (
+        f"## ResNet-50 on {'road surfaces' if is_rscd else plain(setting.data)}",
+        f"Accuracy in percent after {setting.length} on {setting.images[0]:,} images of {plain(setting.data)}, "
+        f"with {counted(setting.workers, 'worker')}. Each method has the settings that it was run with most often, "
+        "or the most accurate of those.",
+        accuracy_table(scores, published).to_markdown(index=False, disable_numparse=True),
+        "Difference from All-Reduce in points of top-1 accuracy, paired by seed, and median step time:",
+        _gain_table(scores, chosen).to_markdown(index=False, disable_numparse=True),
+    )
+    return "\n\n".join(parts)
 
 # %% ../../nbs/analysis/road_surfaces.ipynb #43893e16
 A40_SECONDS = 0.030  # compute time of ResNet-50 for 64 images of 176 pixels
@@ -85,15 +204,15 @@ def draw_accuracy_and_time(
 ) -> Figure:
     "Each method's top-1 accuracy, as a mean and single seeds, beside its step time."
     fig, (left, right) = plt.subplots(1, 2, figsize=(8.4, 2.9), sharey=True, layout="constrained")
-    for y, label in enumerate(ARMS.values()):
+    for y, label in enumerate(LABELS):
         top1, colour = scores[scores["label"] == label]["top1"], colour_of_label(label)
         left.plot(top1, [y] * len(top1), "o", ms=4, color=colour, alpha=0.45)
         left.plot(top1.mean(), y, "D", ms=7, color=colour)
         left.annotate(f"{top1.mean():.1f}", (top1.mean(), y), (0, 6), textcoords="offset points", ha="center", size=9)
         right.bar_label(right.barh(y, seconds[label], height=0.55, color=colour), fmt="%.1f", padding=3, size=9)
-    left.set(xlabel="top-1 accuracy (%), simulated workers", ylim=(len(ARMS) - 0.5, -0.7))
+    left.set(xlabel="top-1 accuracy (%), simulated workers", ylim=(len(LABELS) - 0.5, -0.7))
     left.set_xlim(scores["top1"].min() - 5, scores["top1"].max() + 5)
-    left.set_yticks(range(len(ARMS)), ARMS.values())
+    left.set_yticks(range(len(LABELS)), LABELS)
     left.grid(axis="x", alpha=0.3)
     right.axvline(seconds["compute only"], color="0.2", lw=1, ls=":", label="compute only")
     right.set(xlabel=f"step time (s), measured at {link}", xlim=(0, 1.15 * seconds.max()))
@@ -106,7 +225,7 @@ def draw_skew(
 ) -> Figure:
     "Top-1 accuracy against label skew, without and with the remedies: mean and range of the seeds."
     fig, axes = plt.subplots(1, 2, figsize=(8.4, 3.7), sharey=True, layout="constrained")
-    alphas, styles = sorted(scores["alpha"].unique(), reverse=True), line_styles([*ARMS.values()])
+    alphas, styles = sorted(scores["alpha"].unique(), reverse=True), line_styles([*LABELS])
     for ax, remedies in zip(axes, (False, True), strict=True):
         for label, style in styles.items():
             mine = scores[(scores["label"] == label) & (scores["remedies"] == remedies)]
