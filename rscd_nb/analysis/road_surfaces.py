@@ -177,7 +177,7 @@ def resnet50_section(
     return "\n\n".join(parts)
 
 # %% ../../nbs/analysis/road_surfaces.ipynb #43893e16
-A40_SECONDS = 0.030  # compute time of ResNet-50 for 64 images of 176 pixels
+A40_SECONDS = 0.060  # compute time of ResNet-50 for 64 images of 176 pixels
 
 
 def measured_steps(

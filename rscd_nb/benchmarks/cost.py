@@ -264,9 +264,9 @@ def rho(
 
 
 KNOWN: dict[str, tuple[Machines, int]] = {  # with the number of weights
-    "ResNet-50, 16 A40, 10 Gbit/s": (Machines(0.030, 4, 4, Link(30e-6, 1.25e9), tree=True), 25_557_032),
-    "ResNet-50, 16 A40, 25 Gbit/s": (Machines(0.030, 4, 4, Link(30e-6, 3.125e9), tree=True), 25_557_032),
-    "ResNet-50, 16 A40, 100 Gbit/s": (Machines(0.030, 4, 4, Link(5e-6, 12.5e9), tree=True), 25_557_032),
+    "ResNet-50, 16 A40, 10 Gbit/s": (Machines(0.060, 4, 4, Link(30e-6, 1.25e9), tree=True), 25_557_032),
+    "ResNet-50, 16 A40, 25 Gbit/s": (Machines(0.060, 4, 4, Link(30e-6, 3.125e9), tree=True), 25_557_032),
+    "ResNet-50, 16 A40, 100 Gbit/s": (Machines(0.060, 4, 4, Link(5e-6, 12.5e9), tree=True), 25_557_032),
     "1 B, 8 H100 sites, 1 Gbit/s": (Machines(1.0, 8, 1, Link(20e-3, 0.125e9), tree=True), 10**9),
 }
 
