@@ -2,8 +2,10 @@
 
 uv does it in a fraction of pip's time, and is told where pip is set to look for packages. Where it fails, pip does."""
 
+import json
 import os
 import re
+import shlex
 import subprocess
 import sys
 from pathlib import Path
@@ -26,6 +28,7 @@ for kind in (Int2, Int4, Int8):
     wire, weights, state = kind([], TrainConfig()), torch.ones(BLOCK), [torch.zeros(BLOCK), torch.zeros(BLOCK)]
     wire.mix(weights, [wire.encode(weights, state, 0)] * 2, state, 0)
 """
+POST_MERGE = "#!/bin/sh\n# Written by .ci/install.py\n"
 
 
 def uv_environment() -> dict[str, str]:
@@ -60,6 +63,34 @@ def install(extras: str, versions: str = "pinned") -> None:
         subprocess.run([*PIP, "install", "--no-compile", *what], cwd=ROOT, check=True)
 
 
+def install_git_hooks(root: Path) -> None:
+    """Install nbdev's merge driver and post-merge hook, if this folder is a git checkout.
+
+    `nbdev_install_hooks` would also edit ~/.jupyter, replace an existing hook, and need nbdev on git's PATH."""
+    if not (root / ".git").exists():
+        return
+    merge, trust = (shlex.quote(str(Path(sys.executable).with_name(f"nbdev_{name}"))) for name in ("merge", "trust"))
+    driver = f"if [ -x {merge} ]; then {merge} %O %A %B %P; else git merge-file %A %O %B; fi"  # as after make clean
+    try:
+        subprocess.run(["git", "config", "--local", "merge.nbdev-merge.driver", driver], cwd=root, check=True)
+        folder = subprocess.check_output(["git", "rev-parse", "--git-common-dir"], cwd=root, text=True).strip()
+        hook = root / folder / "hooks" / "post-merge"
+        if not hook.exists() or hook.read_bytes().startswith(POST_MERGE.encode()):
+            hook.parent.mkdir(exist_ok=True)
+            hook.write_text(f"{POST_MERGE}[ ! -x {trust} ] || {trust}\n")
+            hook.chmod(0o755)
+    except (OSError, subprocess.CalledProcessError) as e:
+        print(f"nbdev's git hooks are not installed: {e}", file=sys.stderr)
+
+
+def install_save_hook(environment: Path) -> None:
+    """Give an environment's Jupyter the save hook of `make lab`, unless it has a configuration already."""
+    file = environment / "etc" / "jupyter" / "jupyter_server_config.json"
+    if not file.exists():
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.write_text(json.dumps({"ContentsManager": {"pre_save_hook": "rscd_nb.lab.before_saving"}}))
+
+
 def compile_imported() -> None:
     """Compile the modules that workers import, and beside them numba's kernels; all 30,000 files would take minutes.
 
@@ -74,3 +105,6 @@ if __name__ == "__main__":
     install(*sys.argv[1:])
     if "dev" not in sys.argv[1].split(","):  # tests compile what they import
         compile_imported()
+    elif Path(sys.prefix).resolve() == (ROOT / ".venv").resolve():  # not those of test-least and test-newest
+        install_git_hooks(ROOT)
+        install_save_hook(Path(sys.prefix))
