@@ -50,6 +50,7 @@ def train(setting: Setting, replicas: int, seed: int) -> dict[str, float]:
     """Validation loss of the averaged model, by step. A seed gives all methods the same weights and global batches."""
     torch.manual_seed(seed)
     recipe = {"optimizer": "adamw", "lr": 4e-3, "beta2": 0.95, "weight_decay": 0.05, "label_smoothing": 0.0}
+    recipe |= {"model": "gpt", "crop": CONTEXT}
     cfg = TrainConfig(**recipe, **setting, simulate=replicas, batch_size=BATCH, epochs=8, warmup_epochs=1)
     parallel = make_workers(GPT(context=CONTEXT, width=48, depth=2, heads=2), cfg, STEPS // 8, World.from_env("cpu"))
     (text, held_out), draw, losses = texts(), torch.Generator().manual_seed(seed), {}
