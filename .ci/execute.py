@@ -21,7 +21,7 @@ CHAPTERS = (  # committed with their outputs, which .ci/outputs.py writes
     "nbs/experiments/train.ipynb",
 )
 ILLUSTRATED = (  # their text discusses figures that slow cells draw
-    "nbs/data/13_partition.ipynb",
+    "nbs/data/partition.ipynb",
     "nbs/distributed/compression.ipynb",
     "nbs/distributed/topology.ipynb",
 )

@@ -48,7 +48,7 @@ website:
           - data/layouts.ipynb
           - data/12_dataset.ipynb
           - data/fonts.ipynb
-          - data/13_partition.ipynb
+          - data/partition.ipynb
           - data/windows.ipynb
           - data/readers.ipynb
           - data/14_loader.ipynb
@@ -74,7 +74,7 @@ website:
           - data/stand_in.ipynb
       - section: Models and optimization
         contents:
-          - models/20_model.ipynb
+          - models/model.ipynb
           - models/gpt.ipynb
           - models/21_optim.ipynb
           - models/global_adam.ipynb

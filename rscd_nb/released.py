@@ -52,3 +52,18 @@ def default_config(**keys: Any) -> Any:
     from rscd_nb.config import TrainConfig
 
     return TrainConfig(**keys)
+
+# %% ../nbs/released.ipynb #cf131c4b
+def moved_names(
+    module: str,  # that once defined the names
+    home: str,  # the module that defines them now
+    names: list[str],
+) -> Callable[[str], Any]:  # the `__getattr__` of `module`
+    "A look-up of names that have moved to another module."
+
+    def find(name: str) -> Any:
+        if name not in names:
+            raise AttributeError(f"module {module!r} has no attribute {name!r}")
+        return getattr(import_module(home), name)
+
+    return find

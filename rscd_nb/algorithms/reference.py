@@ -20,7 +20,8 @@ from ..config import SHARED, TrainConfig
 from ..distributed.compression import find_wire, group_seed, in_memory_order, lay_out
 from ..distributed.gradient_ranges import GradientRanges
 from ..distributed.topology import Topology
-from ..models.optim import SharedAdam, make_optimizer, make_scheduler, no_decay
+from ..models.optim import SharedAdam
+from ..models.resnet50 import make_optimizer, make_scheduler, no_decay
 
 Batch = Callable[[int, int], tuple[Tensor, Tensor]]  # (step from 0, rank) -> images, labels
 

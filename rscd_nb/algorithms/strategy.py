@@ -31,7 +31,7 @@ from ..distributed.compression import in_memory_order
 from ..distributed.devices import is_gpu
 from ..distributed.process_group import World, note_progress, workers_may_change
 from ..models.loss import Criterion, cross_entropy_of
-from ..models.optim import make_optimizer, make_scheduler, no_decay
+from ..models.resnet50 import make_optimizer, make_scheduler, no_decay
 from ..released import Renamed
 
 # %% ../../nbs/algorithms/strategy.ipynb #95bbfeb6

@@ -14,7 +14,7 @@ from matplotlib.figure import Figure
 from .number_format import plain
 from .runs import Run, method_names
 from ..core import UserError
-from ..data.dataset import read_dataset
+from ..data.pipeline import read_dataset
 from ..inference.mistakes import Mistake, mistakes_sheet, names_not_drawn
 from ..methods import in_words
 

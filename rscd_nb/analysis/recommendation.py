@@ -37,7 +37,7 @@ from ..config import TrainConfig
 from ..core import UserError
 from ..distributed.topology import make_topology
 from ..methods import SOONER, is_worth_own_models
-from ..models.model import make_model
+from ..models.resnet50 import make_model
 from ..released import released_names
 
 # %% ../../nbs/analysis/recommendation.ipynb #92257e73

@@ -24,7 +24,7 @@ from ..benchmarks.cost import BACKWARD, Machines, message_bytes, message_from, s
 from ..config import TrainConfig
 from ..core import UserError
 from ..methods import display_names, in_words, keeps_one_model, label_of, strategy_key
-from ..models.model import make_model
+from ..models.resnet50 import make_model
 
 # %% ../../nbs/analysis/training_time.ipynb #f14f8940
 @dataclass(frozen=True)

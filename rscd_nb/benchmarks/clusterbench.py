@@ -32,7 +32,7 @@ from ..core import UserError, check_folder, expand
 from ..distributed.transport import swap
 from ..jobs.launch import RunFailed, environment_with, check_gpus, run_workers
 from ..methods import colour_of_label, own_name
-from ..models.model import find_model, make_model
+from ..models.resnet50 import find_model, make_model
 from ..jobs.processes import start_forkserver
 from ..algorithms.registry import check_strategy
 from ..training.train import check_batch, check_shapes

@@ -21,7 +21,7 @@ from ..distributed.options import rounds_for
 from ..config import SHARED, TrainConfig
 from ..core import UserError, is_own
 from ..methods import display_names, line_styles
-from ..models.model import make_model
+from ..models.resnet50 import make_model
 from ..distributed.topology import make_topology
 from ..distributed.compression import BLOCK, WIRES
 

@@ -33,7 +33,7 @@ def bench_scaling(
     rates: Iterable[str] = ("1gbit", "300mbit", "100mbit"),  # speeds, as for `parse_rate`
     latencies: Iterable[str] = ("0", "10ms"),  # from worker to worker, as for `parse_seconds`
     methods: Iterable[str] = SCALED,  # names in `bench.METHODS`
-    model: str = "narrow_resnet",  # a name that `20_model` knows
+    model: str = "narrow_resnet",  # a name that `find_model` knows
     crop: int = 32,  # pixels
     batch: int = 16,  # images a worker and step
     blocks: int = 2,  # times that every method has its turn

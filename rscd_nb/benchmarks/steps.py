@@ -32,7 +32,7 @@ from ..distributed.devices import is_gpu, record_event
 from ..distributed.methods import parallelize
 from ..distributed.options import rounds_for
 from ..distributed.process_group import World
-from ..models.model import make_model
+from ..models.resnet50 import make_model
 from ..training.train import check_shapes, check_training
 
 # %% ../../nbs/benchmarks/steps.ipynb #60778430

@@ -203,7 +203,7 @@ def bench_timeline(
     rate: str = "300mbit",  # the network's speed, as for `parse_rate`
     workers: int = 4,  # each in a namespace of its own
     methods: Iterable[str] = SHOWN,  # names in METHODS
-    model: str = "resnet18",  # a name that `20_model` knows
+    model: str = "resnet18",  # a name that `find_model` knows
     crop: int = 64,  # pixels
     batch: int = 16,  # images a worker and step
     steps: int = 8,  # that count, of each method

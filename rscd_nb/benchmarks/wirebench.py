@@ -22,8 +22,8 @@ from torch.nn.functional import cross_entropy
 from .bench import Journal, Model, Out, announce, going_on, save_bench
 from ..core import check_folder
 from ..config import TrainConfig
-from ..models.model import find_model, make_model
-from ..models.optim import make_optimizer, no_decay
+from ..models.resnet50 import find_model, make_model
+from ..models.resnet50 import make_optimizer, no_decay
 from ..data.rscd import CLASSES
 from ..data.synthetic import render
 from ..training.track import provenance
@@ -150,7 +150,7 @@ def mix_only(
 
 # %% ../../nbs/benchmarks/62_wirebench.ipynb #6009e4c2
 def bench_wires(
-    model: str = "resnet18",  # a name that `20_model` knows
+    model: str = "resnet18",  # a name that `find_model` knows
     crop: int = 32,  # pixels
     batch: int = 16,  # images a step
     trained: int = 200,  # steps before anything is measured

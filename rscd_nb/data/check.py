@@ -25,7 +25,8 @@ from PIL import Image
 from ..core import UserError, check_folder, write_atomic
 from .archives import Item, archives_in, content_of, packed_manifest
 from .class_folders import Changes, changes_since_split
-from .dataset import FLAT, NAMES, SPLITS, RoadData, data_set_of, facts_of, flat_splits, for_all_files, manifest, read_dataset, said_of_all, said_of_aside, split_folders, visible_entries
+from .dataset import FLAT, NAMES, SPLITS, RoadData, data_set_of, facts_of, flat_splits, for_all_files, manifest, said_of_all, said_of_aside, split_folders, visible_entries
+from .pipeline import read_dataset
 from .images import ALPHA, DAMAGED, LARGEST, SIXTEEN_BITS, SIZE
 from .layouts import not_a_folder, parquet_files
 from .parquet import write_folders

@@ -29,7 +29,6 @@ from itertools import islice
 from multiprocessing import get_context
 from pathlib import Path
 from shlex import quote
-from typing import Literal
 
 import numpy as np
 import pyarrow as pa
@@ -39,11 +38,16 @@ from loguru import logger
 from tqdm import tqdm
 
 from ..console import log_stream
+from ..released import moved_names
 from ..core import Lock, UserError, cores, own_folder, stop_if_asked, write_atomic
 from .images import CONVERTIBLE, UNREAD, Look, inspect, is_named_image
 from .layouts import not_a_folder, what_is_there
 from .rscd import CLASSES, is_rscd, label_of
 from .duplicates import Opener, camera_twins
+
+# %% ../../nbs/data/12_dataset.ipynb #8718529f
+_all_ = ["read_dataset"]
+__getattr__ = moved_names(__name__, "rscd_nb.data.pipeline", ["read_dataset"])
 
 # %% ../../nbs/data/12_dataset.ipynb #0534ea16
 SPLITS = ("train", "val", "test")
@@ -684,30 +688,38 @@ def said_of_others(
     return "; ".join([others] * bool(found) + [f"{converted} image{'s are' if converted > 1 else ' is'} read from the JPEG beside {'them' if converted > 1 else 'it'}"] * bool(converted))
 
 # %% ../../nbs/data/12_dataset.ipynb #7c864752
-def read_dataset(
-    root: str | Path,  # folder with train/<class>/ and val/<class>/, or RSCD as distributed
-    on_bad_image: Literal["stop", "skip"] = "stop",  # skip: leave out what cannot be used
-    trained_on: str = "",  # digest that a run began with: where it is of an earlier version, the images are those that were read then
-) -> RoadData:  # raises UserError for what can be seen without decoding
-    "List the images of a data set and their labels, checked."
-    root = Path(root)
+def list_images(root: Path) -> pa.Table:  # rows of NOW and FORMERLY; raises UserError
+    "The columns of a folder's manifest that a run needs."
     if root.is_file():
         raise UserError(f"data.root: {not_a_folder(root)}")
     if not root.is_dir():
         raise UserError(f"there is no data folder {root}; name another, in a configuration with data.root, or generate synthetic images with: rscd data synthetic {quote(str(root))}")
     try:
-        table = manifest(root, columns=["path", "split", "label", "problem", "new", "listed"], when=NOW + FORMERLY)  # a rank need not hold the rest
+        return manifest(root, columns=["path", "split", "label", "problem", "new", "listed"], when=NOW + FORMERLY)  # a rank need not hold the rest
     except OSError as e:
         raise UserError(f"cannot read {e.filename}: {e.strerror}; check its permissions and links.") from None
-    facts = facts_of(table)
-    as_begun = trained_on != facts["digest"] and trained_on in (facts["former"], *facts["earlier"])
+
+
+def _as_begun(facts: dict, trained_on: str) -> bool:
+    "True if a run began with the images that an earlier version read."
+    return trained_on != facts["digest"] and trained_on in (facts["former"], *facts["earlier"])
+
+
+def select_images(root: Path, table: pa.Table, on_bad_image: str, trained_on: str) -> pa.Table:  # raises UserError
+    "The rows of `list_images` that a run reads; arguments as for `read_dataset`."
+    as_begun = _as_begun(facts := facts_of(table), trained_on)
     table = rows_listed(table, FORMERLY if as_begun else NOW)
     if on_bad_image == "stop":
         check_bad(root, table)
     if as_begun:
         table = table if trained_on == facts["former"] else table.filter(pc.invert(table["new"]))
         table = table.replace_schema_metadata({"rscd": json.dumps(facts | {"digest": trained_on})})
-    data = data_set_of(root, table)
+    return table
+
+
+def log_listing(data: RoadData, table: pa.Table, trained_on: str) -> None:
+    "Log which files of `list_images` are left out, and which folder is used for validation."
+    root, as_begun = data.root, _as_begun(facts := facts_of(table), trained_on)
     if "RANK" not in os.environ:  # the launcher has said it
         if as_begun and trained_on == facts["former"]:
             logger.info(f"{root}: the run resumes with its original images; new runs support more formats, and count an image stored in two formats once")
@@ -717,7 +729,6 @@ def read_dataset(
             logger.info(f"{root} has no val/: {data.scored}/ is used for validation")
         if aside := "" if as_begun and trained_on == facts["former"] else said_of_aside(table):
             logger.info(f"{root}: {aside}")
-    return data
 
 # %% ../../nbs/data/12_dataset.ipynb #8119b659
 def data_set_of(root: Path, table: pa.Table) -> RoadData:

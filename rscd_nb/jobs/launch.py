@@ -292,7 +292,7 @@ def _say_finished(run_dir: Path) -> Path:
 
 def _needs_no_copy(cfg: Config, run_dir: Path) -> bool:
     "Tell whether a run that copies its images first has finished on these very images, as far as that can be seen where they are: a node that lacks a copy would still be busy with it when the others have ended."
-    from rscd_nb.data.dataset import read_dataset
+    from rscd_nb.data.pipeline import read_dataset
 
     root, record = cfg.data.root, run_dir / "record.json"
     if not cfg.data.local_folder or not record.is_file() or not root.is_dir():

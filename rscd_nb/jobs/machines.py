@@ -14,7 +14,7 @@ from loguru import logger
 
 from ..config import Config, TrainConfig
 from ..core import UserError
-from ..data.dataset import read_dataset
+from ..data.pipeline import read_dataset
 from ..distributed.topology import make_topology
 from ..distributed.transport import check_unlike
 from .launch import run_id

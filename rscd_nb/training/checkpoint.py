@@ -22,7 +22,7 @@ from torch.utils._pytree import tree_leaves
 from ..cells import is_from_cell
 from ..config import Config, TrainConfig
 from ..core import UserError, read_json, replacing, writing
-from ..models.model import make_model
+from ..models.resnet50 import make_model
 from ..algorithms.strategy import Parallel
 from ..distributed.process_group import raise_on_all_ranks
 

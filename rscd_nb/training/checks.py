@@ -23,13 +23,13 @@ from ..algorithms.simulate import check_memory, free_memory
 from ..cells import is_from_cell
 from ..config import Config, TrainConfig
 from ..core import UserError, check_folder
-from ..data.dataset import RoadData, read_dataset
+from ..data.dataset import RoadData
 from ..data.loader import loader_class, reshuffles, steps_per_epoch
 from ..data.memory import check_images_fit, memory_for
-from ..data.partition import partition
+from ..data.pipeline import partition, read_dataset
 from ..data.preload import preload
 from ..distributed.process_group import pick_device
-from ..models.model import find_model, make_model
+from ..models.resnet50 import find_model, make_model
 from ..models.weights import load_weights
 from .batch_split import check_division
 from .own_files import code_files

@@ -22,7 +22,7 @@ from ..config import Config, save_config
 from ..core import Stopped, UserError, die_with_parent, writing
 from ..data.partition import save_partition
 from ..distributed.process_group import World, gather, process_group, raise_on_all_ranks
-from ..models.model import make_model
+from ..models.resnet50 import make_model
 from ..models.weights import load_weights
 from .checkpoint import images_of
 from .checks import check_ranks_agree, make_run_dir, plan

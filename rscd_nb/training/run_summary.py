@@ -20,7 +20,7 @@ from ..data.loader import loader_class
 from ..data.partition import shares
 from ..data.synthetic import recipe_of
 from ..distributed.process_group import World
-from ..models.model import make_model
+from ..models.resnet50 import make_model
 from .checks import Plan, allows_uneven_batches
 from .run_warnings import accuracy_by_class, doubts_about_classes
 

@@ -16,10 +16,10 @@ from torch import Tensor, nn
 
 from ..algorithms.strategy import Parallel, consensus_distance, fix_batchnorm
 from ..core import UserError
-from ..data.partition import partition
+from ..data.pipeline import partition
 from ..distributed.process_group import raise_on_all_ranks
 from ..models.loss import make_criteria
-from ..models.model import make_model
+from ..models.resnet50 import make_model
 from .batch_split import images_of_workers, of_machines
 from .checkpoint import drop_checkpoints, save_model
 from .loaders import Loaders, gather_bad_images, local_shards, make_loaders
