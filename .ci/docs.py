@@ -167,7 +167,7 @@ def add_pages(tree: Path) -> None:
         change_texts(path, partial(relink, source=f"nbs/{page}", page=page, tree=tree))
         if not has_address:  # nbdev's links to the code of functions lead nowhere
             change_texts(path, partial(re.sub, r"\[source\]\(/blob/[^)]*\)\{[^}]*\}", ""))
-        if is_module(ROOT / "nbs" / page):
+        if is_module(ROOT / "nbs" / page) and f"nbs/{page}" not in execute.CHAPTERS:
             hide_from_search(path)
     for name in (*OTHERS, *manual(), *REPORTS):
         add_markdown(name, tree)

@@ -16,7 +16,7 @@ from rscd_nb.methods import suited_outer_step
 # %% ../../nbs/distributed/auto_schedule.ipynb #e9c0666f
 MAX_INTERVAL, MAX_OVERLAP = 64, 8  # steps; beyond them training waits, rather than lose more accuracy
 _LOAD = 0.9  # fraction of the bandwidth to use
-_BEFORE_UPDATE = 0.8  # fraction of a step in which a message must arrive to be mixed in that step
+_BEFORE_UPDATE = 0.6  # fraction of a step for a whole model's message; the rest is for jitter, mixing and the update
 _DEVIATIONS = 5  # of the step time, by which replicas may drift apart without waiting
 
 

@@ -137,3 +137,12 @@ def adder(block: int, bits: int, middle: float) -> Callable:  # called with a to
                     row[k * width + j] += share * ((f32(c) - centre) * scale)
 
     return _njit(add, block, bits)
+
+# %% ../../nbs/distributed/kernels.ipynb #8b7f242e
+@njit(cache=True, nogil=True)
+def feed_back(weights: np.ndarray, change: np.ndarray, decoded: np.ndarray, error: np.ndarray) -> None:
+    "The error feedback of `encode_fragment`, on flat arrays. `change` becomes the weights as they were sent."
+    for i in range(len(weights)):
+        left_out = change[i] - decoded[i]
+        error[i] = np.copysign(min(abs(change[i] - left_out), abs(left_out)), left_out)
+        change[i] = error[i] - left_out + weights[i]

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from rscd_nb.distributed.bucket import GossipBucket, saved_exchange
-from rscd_nb.distributed.compression import BLOCK, WIRES, Wire, WireSettings, encode_change
+from rscd_nb.distributed.compression import BLOCK, WIRES, Quantized, Wire, WireSettings, encode_change
 from rscd_nb.distributed.engine import outer_step
 from rscd_nb.distributed.schedule import Schedule
 from rscd_nb.distributed.transport import Pending
@@ -53,9 +53,22 @@ def encode_fragment(
     compression: str,
 ) -> tuple[Tensor, Tensor]:  # the message, and the weights that it and the error stand for
     "Compress the difference between a fragment and its reference."
-    left_out = (weights - reference).add_(error)
-    error.copy_(left_out)
-    message = encode_change(_wire(compression), left_out)
+    change, wire = (weights - reference).add_(error), _wire(compression)
+    is_compiled = weights.device.type == "cpu" and isinstance(wire, Quantized)
+    return (_encode_compiled if is_compiled else _encode_in_operations)(wire, weights, change, error)
+
+
+def _encode_compiled(wire: Wire, weights: Tensor, change: Tensor, error: Tensor) -> tuple[Tensor, Tensor]:
+    from rscd_nb.distributed.kernels import feed_back
+
+    message = wire.encode(change, [decoded := torch.zeros_like(change)], 0)
+    feed_back(weights.numpy(), change.numpy(), decoded.numpy(), error.numpy())
+    return message, change
+
+
+def _encode_in_operations(wire: Wire, weights: Tensor, change: Tensor, error: Tensor) -> tuple[Tensor, Tensor]:
+    error.copy_(change)
+    message = encode_change(wire, left_out := change)
     error.sub_(left_out).abs_()
     torch.minimum(error, left_out.abs(), out=error).copysign_(left_out)
     return message, left_out.neg_().add_(error).add_(weights)
