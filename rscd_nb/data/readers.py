@@ -24,7 +24,7 @@ import numpy as np
 from loguru import logger
 
 from .damage import is_damaged
-from .images import look_into
+from .images import READERS, Look, look_into
 from .windows import Cropping
 
 # %% ../../nbs/data/readers.ipynb #a8baa278
@@ -89,6 +89,19 @@ def plain_webp(data: np.ndarray) -> np.ndarray:
         at = end
     return data
 
+# %% ../../nbs/data/readers.ipynb #d9a12c8b
+def _looks(contents: list[bytes]) -> list[Look]:
+    "Dimensions, orientation and problem of each file. The other fields may be those of an earlier file."
+    looks, header = [], b""
+    for content in contents:
+        if header and content.startswith(header) and content.endswith(b"\xff\xd9", len(header)):
+            looks.append(looks[-1])
+            continue
+        looks.append(look_into(lambda count, at, c=content: c[at : at + count], len(content), ""))
+        is_first_jpeg = len(looks) == 1 and content.startswith(b"\xff\xd8") and not looks[0].problem
+        header = content[: found.start] if is_first_jpeg and (found := READERS["JPEG"](content)) else b""
+    return looks
+
 # %% ../../nbs/data/readers.ipynb #3ab95e2b
 def _read(request: ReadRequest, threads: ThreadPoolExecutor) -> tuple[list[np.ndarray], np.ndarray] | None:
     "The files and their table, or None if an image is bad."
@@ -96,7 +109,7 @@ def _read(request: ReadRequest, threads: ThreadPoolExecutor) -> tuple[list[np.nd
         contents = _contents([os.path.join(request.root, path) for path in request.paths], threads)
     except OSError:
         return None
-    looks = [look_into(lambda count, at, c=c: c[at : at + count], len(c), "") for c in contents]
+    looks = _looks(contents)
     files = [np.frombuffer(content, dtype=np.uint8) for content in contents]
     unchecked = (file for file, is_checked in zip(files, request.checked) if not is_checked)
     if any(look.problem for look in looks) or any(map(is_damaged, unchecked)):

@@ -35,10 +35,10 @@ def random_window(
     rng: np.random.Generator,  # draws area, shape and place
 ) -> tuple[int, int, int, int]:  # top, left, height, width in the photograph's pixels
     "A window of random area in [min_scale, 1] and aspect ratio in [3/4, 4/3]."
-    scales = rng.uniform(min_scale, 1, size=10).tolist()
-    ratios = np.exp(rng.uniform(*_LOG_RATIOS, size=10)).tolist()
-    for scale, ratio in zip(scales, ratios):
-        area = height * width * scale
+    draws, (low, high) = rng.random(20).tolist(), _LOG_RATIOS
+    for k in range(10):
+        area = height * width * (min_scale + (1 - min_scale) * draws[k])
+        ratio = math.exp(low + (high - low) * draws[10 + k])
         w, h = round(math.sqrt(area * ratio)), round(math.sqrt(area / ratio))
         if 1 <= w <= width and 1 <= h <= height:
             return int(rng.integers(height - h + 1)), int(rng.integers(width - w + 1)), h, w
@@ -80,7 +80,8 @@ class Cropping(NamedTuple):
         if self.min_scale is None:
             window, flip = centre_window(height, width, self.resize, self.size), False
         else:
-            rng = np.random.default_rng([self.seed, epoch, position])
+            key = [self.seed, epoch, position]  # as an array it gives the same generator, sooner
+            rng = np.random.default_rng(np.array(key, np.uint32) if 0 <= self.seed < 2**32 else key)
             window, flip = random_window(height, width, self.min_scale, rng), bool(rng.integers(2))
         if orientation == 1:
             return window, flip, 1
