@@ -272,14 +272,18 @@ def between_machines() -> str:
 
 
 def loaders() -> str:
-    """Images a second of each loader."""
+    """Images per second of each loader, and the time of a step beside it."""
     from statistics import median
 
-    speeds: dict[str, list[float]] = {}
-    for row in bench_records()["loader"]["rows"]:
-        speeds.setdefault(row["loader"], []).append(row["images_per_s"])
-    shown = {"DALI": "DALI", "torchvision": "torchvision", "Pillow": "Pillow", "decode only": "decoding only"}
-    return table(("loader", "images per second"), [(name, f"{median(speeds[key]):.0f}") for key, name in shown.items()])
+    record = bench_records()["loader"]
+
+    def cell(part: str, key: str, loader: str) -> str:
+        values = [row[key] for row in record[part] if row["loader"] == loader]
+        return f"{median(values):.0f}" if values else "-"
+
+    shown = "DALI", "DALI, first epoch", "plain DALI", "torchvision", "Pillow", "decode only", "ready tensors"
+    rows = [(name, cell("rows", "images_per_s", name), cell("steps", "step_ms", name)) for name in shown]
+    return table(("loader", "images per second", "stand-in step (ms)"), rows)
 
 
 def reshuffle() -> str:

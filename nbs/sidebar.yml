@@ -228,6 +228,7 @@ website:
           - analysis/compare.ipynb
           - analysis/figures.ipynb
           - analysis/race.ipynb
+          - analysis/stream_race.ipynb
           - analysis/road_surfaces.ipynb
           - analysis/best_method.ipynb
           - analysis/mistakes.ipynb
