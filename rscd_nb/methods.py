@@ -370,4 +370,4 @@ OTHER_NAMES = {"compression": "wire", "compression_rank": "wire_rank", "bucket_c
 # %% ../nbs/02_methods.ipynb #cdca595c
 def suited_outer_step(sync_every: int) -> tuple[float, float]:
     "The outer learning rate and momentum for an interval."
-    return (1.0, 0.0) if sync_every <= 4 else (0.6, 0.8)
+    return (1.0, 0.0) if sync_every < 7 else (0.7, 0.6) if sync_every < 10 else (0.6, 0.8)

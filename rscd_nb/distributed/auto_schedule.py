@@ -48,6 +48,13 @@ def choose_schedule(conditions: Conditions, weights: int, compression: str) -> S
         compression = "int4"
     return Schedule(interval, overlap, compression, *suited_outer_step(interval))
 
+# %% ../../nbs/distributed/auto_schedule.ipynb #1445f409
+def for_replicas(schedule: Schedule, replicas: int) -> Schedule:
+    "The schedule that makes the best use of another's bytes."
+    if replicas == 2 and schedule.compression == "int2" and 5 <= schedule.sync_every <= 12:
+        return Schedule(2 * schedule.sync_every, schedule.overlap, "int4", *suited_outer_step(2 * schedule.sync_every))
+    return schedule
+
 # %% ../../nbs/distributed/auto_schedule.ipynb #4650b25c
 class Measurement(NamedTuple):
     "The replicas' times over some steps, in seconds."
