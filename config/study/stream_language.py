@@ -1,6 +1,6 @@
 """The automatic schedule against All-Reduce and DiLoCo, with a small GPT on ResNet-50's schedules at 60 ms per step.
 
-    python config/study/stream_language.py train   validation losses, with simulated workers (45 minutes)
+    python config/study/stream_language.py train   validation losses, with simulated workers (about an hour)
     python config/study/stream_language.py time    step times at a GPU's pace (7 minutes on an idle machine)
 
 Each appends to a table in runs/, and resumes from it."""
@@ -20,7 +20,7 @@ from rscd_nb.benchmarks.language import texts
 from rscd_nb.benchmarks.netbench import bench_network, network_table
 from rscd_nb.config import TrainConfig
 from rscd_nb.core import write_atomic
-from rscd_nb.distributed.auto_schedule import Conditions, choose_schedule
+from rscd_nb.distributed.auto_schedule import Conditions, choose_schedule, for_replicas
 from rscd_nb.distributed.process_group import World, process_group
 from rscd_nb.methods import settings_of
 from rscd_nb.models.gpt import GPT, random_batch
@@ -30,7 +30,7 @@ LOSSES, STEP_TIMES = Path("runs/stream_losses.csv"), Path("runs/stream_step_time
 LINKS = {100: 0.01, 1000: 0.001, 30: 0.05}  # Mbit/s -> seconds one way
 STEP, RESNET50 = 0.06, 23_600_000  # seconds, weights
 STEPS, EVALUATIONS, CONTEXT, BATCH = 1560, 12, 32, 16  # as many steps as in stream.toml
-OUTER_STEPS = (1.0, 0.3), (0.7, 0.6), (0.6, 0.8)  # learning rates and momenta to tune over
+OUTER_STEPS = (1.0, 0.0), (1.0, 0.3), (0.7, 0.6), (0.6, 0.8)  # learning rates and momenta to tune over
 TUNING_SEED = 0
 Setting = dict[str, Any]
 
@@ -74,9 +74,10 @@ def final_loss(method: str, setting: Setting, replicas: int, seed: int, mbit: in
     return stored(LOSSES, **key)[0][str(STEPS)]
 
 
-def automatic(mbit: int) -> Setting:
+def automatic(mbit: int, replicas: int) -> Setting:
     """What sync_every="auto" chooses in a script."""
-    chosen = choose_schedule(Conditions(STEP, mbit * 1e6 / 8, 2 * LINKS[mbit]), RESNET50, "int2")._asdict()
+    schedule = choose_schedule(Conditions(STEP, mbit * 1e6 / 8, 2 * LINKS[mbit]), RESNET50, "int2")
+    chosen = for_replicas(schedule, replicas)._asdict()
     return {"strategy": "gossip", "wire": chosen.pop("compression"), "correct_noise": True} | chosen
 
 
@@ -90,21 +91,28 @@ def tuned_streaming(mbit: int, replicas: int) -> Setting:
         chosen = choose_schedule(Conditions(STEP, mbit * 1e6 / 8, 2 * LINKS[mbit]), (replicas - 1) * RESNET50, wire)
         transfer = Conditions(STEP, mbit * 1e6 / 8, 0).transfer((replicas - 1) * RESNET50, wire)
         interval = max(chosen.sync_every, round(transfer / STEP / 0.9))  # also beyond the cap of auto
-        return {"wire": wire, "sync_every": interval, "overlap": max(chosen.overlap, automatic(mbit)["overlap"])}
+        return {
+            "wire": wire,
+            "sync_every": interval,
+            "overlap": max(chosen.overlap, automatic(mbit, replicas)["overlap"]),
+        }
 
     base = {"strategy": "gossip", "topology": "complete"} | fitting("int2")
-    best = min((base | {"outer_lr": lr, "outer_momentum": beta} for lr, beta in OUTER_STEPS), key=loss)
+    candidates = OUTER_STEPS[:-1] if base["sync_every"] < 10 else OUTER_STEPS[1:]
+    best = min((base | {"outer_lr": lr, "outer_momentum": beta} for lr, beta in candidates), key=loss)
     return min([best, best | fitting("int4")], key=loss)
 
 
 def train_all(mbit: int, replicas: int) -> None:
     for seed in range(1, 6) if mbit == 100 else ():
         final_loss("All-Reduce", {}, 2, seed)  # the same for any number of replicas
-        final_loss("auto", automatic(mbit), replicas, seed, mbit)
+        final_loss("auto", automatic(mbit, replicas), replicas, seed, mbit)
         if replicas > 2:  # the cost of the interval alone
-            final_loss("exact", automatic(mbit) | {"topology": "complete", "wire": "fp32"}, replicas, seed, mbit)
+            final_loss(
+                "exact", automatic(mbit, replicas) | {"topology": "complete", "wire": "fp32"}, replicas, seed, mbit
+            )
     for seed in range(1, 4):
-        final_loss("auto", automatic(mbit), replicas, seed, mbit)
+        final_loss("auto", automatic(mbit, replicas), replicas, seed, mbit)
         final_loss("DiLoCo", settings_of("diloco"), replicas, seed)
         final_loss("Streaming DiLoCo", tuned_streaming(mbit, replicas), replicas, seed, mbit)
 

@@ -22,9 +22,11 @@ from rscd_nb.distributed.auto_schedule import (
     Controller,
     Measurement,
     choose_schedule,
+    for_replicas,
 )
 from rscd_nb.distributed.bucket import GossipBucket
 from rscd_nb.distributed.devices import SideStream, StepTimer
+from rscd_nb.distributed.schedule import Schedule
 from rscd_nb.distributed.timing import StepMeter, TimedTransfer
 from rscd_nb.distributed.topology import make_topology
 from rscd_nb.distributed.transport import Pending, backend_for
@@ -96,6 +98,11 @@ class Pacer:
         conditions = self._measure_link(bucket, group, weights)
         self.controller = Controller(compression, conditions, choose_schedule(conditions, weights, compression))
 
+    @property
+    def schedule(self) -> Schedule:
+        "The schedule in force."
+        return for_replicas(self.controller.schedule, self._workers.models)
+
     def _begin_window(self, step: int) -> None:
         self.steps, self.link, self._begins_in = StepMeter(self._workers.device), LinkMeter(self._workers), step
 
@@ -148,8 +155,8 @@ class Pacer:
             controller.schedule = choose_schedule(controller.conditions, weights, controller.compression)
         if controller.schedule != before or not self.history:
             self._begin_window(step + before.overlap + 1)
-            self.history.append(_entry(step, controller))
-            self._log("INFO", _CHOICE.format(schedule=controller.schedule, **self.history[-1]))
+            self.history.append(_entry(step, self.schedule, controller.conditions))
+            self._log("INFO", _CHOICE.format(schedule=self.schedule, **self.history[-1]))
         elif _is_capped(controller, measured) and not self._has_warned:
             self._has_warned = True
             self._log("WARNING", _CAPPED.format(100 * measured.wait / (measured.wait + measured.step)))
@@ -183,10 +190,9 @@ _CAPPED = (
 )
 
 
-def _entry(step: int, controller: Controller) -> dict[str, Any]:
-    now = controller.conditions
+def _entry(step: int, schedule: Schedule, now: Conditions) -> dict[str, Any]:
     conditions = {"step_ms": 1e3 * now.step, "mbit": 8e-6 * now.bandwidth, "latency_ms": 1e3 * now.latency}
-    return {"step": step, **controller.schedule._asdict(), **conditions}
+    return {"step": step, **schedule._asdict(), **conditions}
 
 
 def _is_capped(controller: Controller, measured: Measurement) -> bool:

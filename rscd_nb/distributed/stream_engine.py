@@ -91,7 +91,7 @@ class _StreamReplica(GossipEngine):
 
     def schedule_of(self, bucket: GossipBucket) -> Schedule:
         "The schedule under which a bucket's next fragment leaves."
-        return bucket.stream.pacer.controller.schedule if bucket.stream.pacer else self.options.schedule
+        return bucket.stream.pacer.schedule if bucket.stream.pacer else self.options.schedule
 
     @property
     def corrects_noise(self) -> bool:
