@@ -81,7 +81,7 @@ class Cropping(NamedTuple):
             window, flip = centre_window(height, width, self.resize, self.size), False
         else:
             key = [self.seed, epoch, position]  # as an array it gives the same generator, sooner
-            rng = np.random.default_rng(np.array(key, np.uint32) if 0 <= self.seed < 2**32 else key)
+            rng = np.random.default_rng(np.array(key, np.uint32) if 0 <= min(key) <= max(key) < 2**32 else key)
             window, flip = random_window(height, width, self.min_scale, rng), bool(rng.integers(2))
         if orientation == 1:
             return window, flip, 1
