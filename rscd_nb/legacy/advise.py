@@ -8,6 +8,7 @@ from dataclasses import replace
 from functools import cache
 from operator import itemgetter
 from pathlib import Path
+from shlex import quote
 from types import SimpleNamespace
 from typing import Any, cast
 
@@ -470,7 +471,7 @@ def _sharper(arms: list[Arm], best: Arm, clocks: dict[str, Clock], times: dict[s
             f"Most would be learnt from more seeds of {best.name}: its time to target is known to ± "
             f"{100 * half / mean:.0f} %."
         )
-    return "Most would be learnt from a bench on the cluster itself: rscd bench cluster."
+    return "Most would be learnt from a bench on the cluster itself: rscd bench cluster"
 
 
 def _spread(wanted: list[float], least: float) -> list[float]:
@@ -664,7 +665,7 @@ def save_answer(
     write_atomic(file := folder / "train.toml", training_half(answer.arm))
     return (
         f"the answer is in {folder / 'answer.md'}, the picture in {folder / 'answer.png'}; to train with real "
-        f"workers: rscd train --data DATA.toml --train {file}"
+        f"workers: rscd train --data DATA.toml --train {quote(str(file))}"
     )
 
 
