@@ -32,13 +32,13 @@ class Pages(unittest.TestCase):
 
     def test_changed_number_is_shown(self):
         def worsen(run):
-            run["record"]["final"]["top1"] = 80 if run["record"]["data"]["split"] == "IID" else 13
+            run["record"]["final"]["top1"] = 80 if run["record"]["data"]["split"] == "IID" else 43
 
         edit(self.reports / DECENT, worsen)
         write_readme(self.reports, self.readme)
         changed = set(self.readme.read_text().splitlines()) ^ set((ROOT / "README.md").read_text().splitlines())
         self.assertEqual(len(changed), 2, "one line, before and after")
-        self.assertRegex(self.readme.read_text(), r"Label skew costs .* decent-dp 67\b")
+        self.assertRegex(self.readme.read_text(), r"Label skew costs .* decent-dp 37\b")
 
     def test_claim_without_support_stops_the_page(self):
         def spoil(run):
