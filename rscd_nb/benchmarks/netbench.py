@@ -19,13 +19,13 @@ import typer
 from rscd_nb.benchmarks.bench import (
     AUTO_STEPS, METHODS, MORE_METHODS, Batch, Crop, Journal, Model, Out, Workers, announce, bench_names, chosen, circumstances, going_on, interleaved, method_words, save_bench, with_settings,
 )  # fmt: skip
-from ..core import UserError, check_folder, parse_rate, parse_seconds, rate_name, read_jsonl
+from ..core import UserError, check_folder, cores, parse_rate, parse_seconds, rate_name, read_jsonl
 from ..methods import colour_of_label
 from ..jobs.netlab import Network, measure_latency, measure_speed, network
 
 # %% ../../nbs/benchmarks/63_netbench.ipynb #549aae3a
 def _block(
-    net: Network, mbit: float | None, method: dict, base: dict, seconds: float, delays: np.ndarray, world, sleep: float, scale: int
+    net: Network, mbit: float | None, method: dict, base: dict, seconds: float, delays: np.ndarray, world, sleep: float, scale: int, dilation: float
 ) -> dict:
     "Time one method for about `seconds`; seconds per step (the slowest worker's) and this worker's bytes per step."
     import torch.distributed as dist
@@ -36,13 +36,15 @@ def _block(
     smaller = link_scale(scale, method.get("wire"))
     if world.rank == 0:
         net.limit(None)
-    parallel, images, labels = set_up(method, base, world, sleep=sleep, scale=scale)
+    parallel, images, labels = set_up(method, base, world, sleep=dilation * sleep, scale=scale)
     dist.barrier()
     if world.rank == 0:
-        net.limit(mbit and mbit / smaller)
+        net.limit(mbit and mbit / smaller / dilation, smaller)
     dist.barrier()
     sent = net.bytes_sent(world.rank)
-    timed = time_steps(parallel, images, labels, seconds, delays[:, world.rank])
+    timed = time_steps(parallel, images, labels, seconds, dilation * delays[:, world.rank])
+    if dilation > 1:
+        timed |= {"seconds": timed["seconds"] / dilation, "dilation": dilation}
     parallel.close()
     dist.barrier()
     sent = smaller * (net.bytes_sent(world.rank) - sent) / parallel.steps
@@ -66,7 +68,7 @@ def _first_left(turns: list[tuple[float | None, int, str]], done: list[dict], al
 
 def _worker(
     net: Network, rates: list[float | None], methods: dict, base: dict, blocks: int, seconds: float, delays: np.ndarray, journal: Journal, title: str,
-    sleep: float, scale: int,
+    sleep: float, scale: int, dilations: dict[tuple[float | None, str], float],
 ) -> list[dict]:
     "All rates, all methods, in turns."
     import signal
@@ -84,7 +86,7 @@ def _worker(
     logger.remove()
     turns, speeds = _turns(rates, methods, blocks), {}
     with process_group(World.from_env("cpu"), 600) as world:
-        measure = lambda mbit, block, name: _block(net, mbit, methods[name], base, seconds, np.roll(delays, -100 * block, axis=0), world, sleep, scale)
+        measure = lambda mbit, block, name: _block(net, mbit, methods[name], base, seconds, np.roll(delays, -100 * block, axis=0), world, sleep, scale, dilations[mbit, name])
         if 0 < (done := len(journal.turns)) < len(turns):
             journal.keep(_first_left(turns, journal.turns, measure(*turns[done][:2], "compute only")["seconds"]), writes=world.rank == 0)
             if len(journal.turns) < done and world.rank == 0:
@@ -120,6 +122,13 @@ def likely_step(
     messages = {"none": 0.0, "allreduce": 2 * (workers - 1) / workers}.get(method["strategy"], 1.0)
     exchange = messages * size * bits / 32 * 8e-6 / (mbit or 10_000) + 4 * latency * (messages > 0)
     return alone + exchange / method.get("sync_every", 1)
+
+
+def _dilation(method: dict, sleep: float, size: int, workers: int, mbit: float | None, latency: float) -> float:
+    "The time dilation of a turn. Only a sleep and a limited bandwidth can be slowed down."
+    from rscd_nb.benchmarks.sleeping import time_dilation
+
+    return time_dilation(likely_step(method, sleep, size, workers, mbit), workers / cores()) if sleep and mbit and not latency else 1.0
 
 
 def _base(model: str, crop: int, batch_size: int, per_machine: int = 1, width: int = 32) -> dict:
@@ -161,14 +170,16 @@ def bench_network(
     per_machine = _per_machine(workers, machines)
     base = _base(model, crop, batch * workers, per_machine, width)
     check_methods(methods, base, workers)
-    scale = scale_for(seconds_alone(base, workers)[1] // 4) if sleep else 1
+    size = seconds_alone(base, workers)[1] if sleep else 0
+    scale = scale_for(size // 4) if sleep else 1
+    dilations = {(mbit, name): _dilation(method, sleep, size, workers, mbit, latency) for mbit in speeds for name, method in methods.items()}
     rng = np.random.default_rng(0)
     delays = np.zeros((1000, workers)) if straggle else np.zeros((0, workers))
     if straggle:
         late = np.concatenate([rng.permutation(workers) for _ in range(1000)])[:1000]  # each as often as the others, in any few steps
         delays[np.arange(1000), late] = straggle
     with network(workers, latency=latency, per_machine=per_machine) as net, circumstances(journal=(journal := Journal(kept))) as facts:
-        turns = net.run_workers(_worker, net, speeds, methods, base, blocks, seconds, delays, journal, title, sleep, scale)[0]
+        turns = net.run_workers(_worker, net, speeds, methods, base, blocks, seconds, delays, journal, title, sleep, scale, dilations)[0]
     setting = {"workers": workers, "model": model, "crop": crop, "batch": batch, "threads": 1, "straggle": straggle, "latency": latency}
     setting |= ({"machines": machines} if machines else {}) | ({"width": width} if width != 32 else {})
     setting |= {"sleep": sleep, "scale": scale} if sleep else {}
@@ -200,6 +211,7 @@ def expected_seconds(
     (alone, size), total = seconds_alone(base, workers), 0.0
     for mbit, _, name in turns[done:]:
         step, every = likely_step(methods[name], sleep or alone, size, workers, mbit, latency), methods[name].get("sync_every", 1)
+        step *= _dilation(methods[name], sleep, size, workers, mbit, latency)
         total += 0.3 + step * (1.5 * AUTO_STEPS if every == "auto" else max(2, every) + every + max(4, every, min(32, seconds / step)))  # as `time_steps` has it, and setting up
     return total
 

@@ -34,6 +34,14 @@ def scaled_shape(weight: Tensor, scale: int, wire: str | None) -> list[int]:
     sides = weight.flatten(1).shape if wire == "lowrank" and weight.ndim > 1 else [weight.numel()]
     return [max(1, side // link_scale(scale, wire)) for side in sides]
 
+# %% ../../nbs/benchmarks/sleeping.ipynb #ba1e52f6
+_LONG_STEP = 1.5  # seconds, beside which the CPU time is small
+
+
+def time_dilation(step: float, workers_per_core: float) -> float:
+    "The factor by which to slow down a step of about so many seconds."
+    return max(1.0, min(2 * workers_per_core, _LONG_STEP / step)) if workers_per_core > 2 else 1.0
+
 # %% ../../nbs/benchmarks/sleeping.ipynb #aef3aa29
 class _Sleep(torch.autograd.Function):
     @staticmethod
@@ -69,6 +77,7 @@ class SleepingModel(nn.Module):
 
     def __init__(self, model: nn.Module, inputs: Tensor, seconds: float, scale: int = 1, wire: str | None = None):
         super().__init__()
+        self.scale = scale
         with torch.no_grad():
             self.shape = model.eval()(inputs[:1]).shape[1:]  # of the output for one input
         shapes = [scaled_shape(weight, scale, wire) for weight in model.parameters() if weight.requires_grad]

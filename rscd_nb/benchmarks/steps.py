@@ -29,9 +29,10 @@ from ..config import TrainConfig
 from ..core import UserError, cores
 from ..distributed.data_parallel import GossipDataParallel
 from ..distributed.devices import is_gpu, record_event
-from ..distributed.methods import parallelize
+from ..distributed.hierarchical import segment_size
+from ..distributed.methods import HIERARCHICAL_BUCKET_MB, ddp_arguments, use_hierarchical
 from ..distributed.options import rounds_for
-from ..distributed.process_group import World
+from ..distributed.process_group import World, keep_group
 from ..models.resnet50 import make_model
 from ..training.train import check_shapes, check_training
 
@@ -56,6 +57,8 @@ class InScript(Alone):
 
     def __init__(self, model: nn.Module, cfg: TrainConfig, steps_per_epoch: int, world: World) -> None:
         super().__init__(model, cfg, steps_per_epoch, world)
+        is_fixed_stream = cfg.streams and cfg.sync_every != "auto"
+        stream = ("overlap", "outer_lr", "outer_momentum", "correct_noise") if is_fixed_stream else ()
         self._wrapped = GossipDataParallel(
             self.model,
             compression=cfg.wire,
@@ -64,6 +67,7 @@ class InScript(Alone):
             topology=cfg.topology,
             between=cfg.between,
             rounds_per_step=None if cfg.rounds_per_step == "auto" else cfg.rounds_per_step,
+            **{name: getattr(cfg, name) for name in stream},
         )
         self._forward, self.topology = self._wrapped, self._wrapped.topology
         if cfg.rounds_per_step == "auto" and cfg.order == "atc":
@@ -103,14 +107,19 @@ class ByMachines(Alone):
     def __init__(self, model: nn.Module, cfg: TrainConfig, steps_per_epoch: int, world: World) -> None:
         super().__init__(model, cfg, steps_per_epoch, world)
         wire = cfg.wire if "wire" in cfg.model_fields_set else "bf16"
+        scale, segment = self.model.scale if isinstance(self.model, SleepingModel) else 1, None
+        if scale > 1:  # as many segments as on GPUs
+            weights = scale * sum(p.numel() for p in self.parameters)
+            segment = segment_size(weights, world.size // world.local_size, is_nccl=True) // scale
+        buckets: dict[str, Any] = ddp_arguments("ddp-machines") | {"bucket_cap_mb": HIERARCHICAL_BUCKET_MB / scale}
         with warnings.catch_warnings(action="ignore", category=FutureWarning):  # as in `AllReduce`
-            self._forward = parallelize(
-                self.model, "ddp-machines", compression=wire, gradient_as_bucket_view=True, broadcast_buffers=False
-            )
+            ddp = DistributedDataParallel(self.model, gradient_as_bucket_view=True, broadcast_buffers=False, **buckets)
+        keep_group(ddp.process_group)
+        self._forward, self._step_bytes = ddp, use_hierarchical(ddp, wire, segment)
 
     @property
     def bytes_sent(self) -> float:
-        return self.steps * vars(self._forward)["bytes_a_step"]
+        return self.steps * self._step_bytes
 
 
 _MAKERS = {  # what is no strategy of a run
@@ -133,8 +142,8 @@ def set_up(
     cfg = TrainConfig(**base | {k: v for k, v in method.items() if (k, v) != ("strategy", "none")})
     gc.collect()  # the method before: models, hooks and optimizers refer to each other
     torch.manual_seed(0)
-    is_auto = (cfg.strategy, cfg.sync_every) == ("gossip", "auto")  # a script measures its link after the set-up
-    make = InScript if is_auto else _MAKERS.get(method["strategy"], make_parallel)
+    is_stream = cfg.strategy == "gossip" and cfg.streams  # all alike; a script measures its link after the set-up
+    make = InScript if is_stream else _MAKERS.get(method["strategy"], make_parallel)
     own = torch.Generator().manual_seed(world.rank)
     images, labels = random_batch(cfg, classes, cfg.batch_size // world.size, own)
     model = make_model(cfg, classes)
@@ -186,7 +195,7 @@ def time_steps(
     parallel: Parallel,  # a method around a new model, as `set_up` gives
     images: Tensor,  # of this worker, (B, 3, H, W)
     labels: Tensor,  # (B,)
-    seconds: float,  # of the measured steps, about: at most 32 or `sync_every`, in whole periods; 128 with auto
+    seconds: float,  # of the measured steps, about: at most 32 or `sync_every`, in whole periods; 128 of a stream
     delays: Sequence[float] = (),  # seconds that this worker is late, by step; none: never
 ) -> dict:  # seconds a step (the slowest worker's), their number, and bytes a step by the method's own arithmetic
     "Time a method's steps; all workers together."
@@ -204,7 +213,7 @@ def time_steps(
             parallel.train_batch(images, labels)
         return slowest(clock(device) - began, device) / steps
 
-    if every == "auto":  # the schedule settles first
+    if every == "auto" or parallel.cfg.streams:  # the schedule settles first
         per_step = run(AUTO_STEPS, lead=AUTO_STEPS // 2)
         timed = {"seconds": per_step, "steps": AUTO_STEPS, "theory": parallel.bytes_sent / parallel.steps}
         return timed | {"schedules": parallel.schedules}

@@ -117,6 +117,11 @@ def _spans(params: Sequence[Tensor]) -> list[slice]:
     return [slice(*ends) for ends in pairwise([*(piece.start for piece in pieces), size])][::-1]
 
 
+def segment_size(weights: int, machines: int, is_nccl: bool) -> int:
+    "The default number of values in a segment."
+    return max(2**21, weights // 16) if is_nccl else max(2**19, 2**17 * machines, weights // 64)
+
+
 def _cut(params: Sequence[Tensor], limit: int) -> list[_Segment]:
     "Segments of `limit` values, rounded up to whole blocks."
     spans, limit = _spans(params), max(1, math.ceil(limit / BLOCK)) * BLOCK
@@ -350,8 +355,7 @@ class HierarchicalAllReduce:
         self.params = [p for p in params if p.dtype in narrow and p.device == self.device and len(firsts) > 1]
         self._index = {id(p): k for k, p in enumerate(self.params)}
         size = sum(p.numel() for p in self.params)
-        usual = max(2**21, size // 16) if is_nccl else max(2**19, 2**17 * len(firsts), size // 64)
-        self._segments = _cut(self.params, segment or usual)
+        self._segments = _cut(self.params, segment or segment_size(size, len(firsts), is_nccl))
         self._segments_of: list[list[int]] = [[] for _ in self.params]
         for k, one in enumerate(self._segments):
             for part in one.parts:

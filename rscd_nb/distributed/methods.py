@@ -157,7 +157,11 @@ def ddp_arguments(
     return every_bucket if has_size else every_bucket | {"bucket_cap_mb": HIERARCHICAL_BUCKET_MB}
 
 
-def _use_hierarchical(model: DistributedDataParallel, compression: str) -> float:  # bytes of a backward pass
+def use_hierarchical(
+    model: DistributedDataParallel,  # without a communication hook
+    compression: str,  # between machines
+    segment: int | None = None,  # as for `HierarchicalAllReduce`
+) -> float:  # bytes of a backward pass
     "Register hierarchical All-Reduce. In a subgroup each worker counts as a machine; one machine compresses nothing."
     if compression not in _FORMATS:
         raise UserError(f"compression {compression} is not supported by ddp-machines; choose {', '.join(_FORMATS)}.")
@@ -166,7 +170,7 @@ def _use_hierarchical(model: DistributedDataParallel, compression: str) -> float
         with on_device(device := trained[0].device):
             timeout = max(600, timeout_of(model.process_group, device, default=600))
             machine = Machine(count_workers(gather(whereabouts())), dist.get_rank(), device, timeout)
-    reducer = register_hierarchical(model, trained, compression, machine)
+    reducer = register_hierarchical(model, trained, compression, machine, segment=segment)
     return reducer.bytes + ring_factor(workers) * sum(p.nbytes for p in trained if not reducer.takes(p))
 
 
@@ -180,7 +184,7 @@ def use_method(
     keep_group(model.process_group)
     trained = trained_parameters(model.module)
     if method == "ddp-machines":
-        vars(model)["bytes_a_step"] = _use_hierarchical(model, compression)
+        vars(model)["bytes_a_step"] = use_hierarchical(model, compression)
     elif method == "powersgd":
         if single := [name for name, p in shared_parameters(model.module).items() if p.requires_grad and not p.ndim]:
             raise UserError(

@@ -108,9 +108,10 @@ class Network:
     def limit(
         self,
         mbit: float | None,  # Mbit/s in each direction; None: none
+        scale: int = 1,  # by which messages are scaled down; so is the burst, to two packets at least
     ) -> None:
         "Set the speed of all cables, at both ends. After a pause a cable takes at once what it carries in 1.5 ms, or a frame of 16 kB; short messages would not feel a slow network otherwise."
-        at_once = max(17_000, round(1.5e-3 * (mbit or 1e6) * 1e6 / 8))  # bytes
+        at_once = max(3_400, 17_000 // scale, round(1.5e-3 * (mbit or 1e6) * 1e6 / 8))  # bytes
         longest = min(65_536, round(0.9 * at_once))  # of a frame; the limiter cuts longer ones, with their headers, to 1500 bytes, and a processor that moves so many slows the network
         for i in range(self.machines):
             for space, end in ((str(i), "eth0"), ("hub", f"port{i}")):
