@@ -179,6 +179,8 @@ def bench_network(
         late = np.concatenate([rng.permutation(workers) for _ in range(1000)])[:1000]  # each as often as the others, in any few steps
         delays[np.arange(1000), late] = straggle
     with network(workers, latency=latency, per_machine=per_machine) as net, circumstances(journal=(journal := Journal(kept))) as facts:
+        if scale > 1:
+            net.use_reno()
         turns = net.run_workers(_worker, net, speeds, methods, base, blocks, seconds, delays, journal, title, sleep, scale, dilations)[0]
     setting = {"workers": workers, "model": model, "crop": crop, "batch": batch, "threads": 1, "straggle": straggle, "latency": latency}
     setting |= ({"machines": machines} if machines else {}) | ({"width": width} if width != 32 else {})

@@ -123,6 +123,11 @@ class Network:
                     self._tool(*at, "replace", "dev", end, "root", "tbf", "rate", f"{mbit}mbit", "burst", str(at_once), "limit", "1mb")
             self._tool("ip", "-n", str(i), "route", "flush", "cache", may_fail=True)  # connections learn of the new length when they look up their route again
 
+    def use_reno(self) -> None:
+        "Give new connections Reno's congestion control. BBR, the default of some hosts, leaves up to a third of a scaled-down link idle."
+        for i in range(self.machines):
+            self._tool("ip", "-n", str(i), "route", "change", f"{self.address(0).rpartition('.')[0]}.0/24", "dev", "eth0", "congctl", "reno", may_fail=True)
+
     def bytes_sent(
         self,
         worker: int,  # its rank
