@@ -24,7 +24,8 @@ from ..methods import colour_of_label, line_styles
 # %% ../../nbs/analysis/road_surfaces.ipynb #7d53cb4a
 ALLREDUCE, HIERARCHICAL, DECENT = "All-Reduce", "hierarchical All-Reduce", "decent-dp"
 MACHINES, WORKERS = "gossip between machines", "gossip between workers"
-LABELS = (ALLREDUCE, HIERARCHICAL, DECENT, MACHINES, WORKERS)
+STREAM, DILOCO = "streaming gossip", "DiLoCo"
+LABELS = (ALLREDUCE, HIERARCHICAL, DECENT, MACHINES, WORKERS, DILOCO, STREAM)
 TIMED = {  # label by method of `rscd bench network`
     "compute only": "compute only",
     "DDP": ALLREDUCE,
@@ -33,7 +34,8 @@ TIMED = {  # label by method of `rscd bench network`
     "GossipDataParallel int2 between machines": MACHINES,
     "GossipDataParallel int2 ATC auto rounds": WORKERS,
     "DDP PowerSGD 8": "PowerSGD",
-    "DiLoCo int4 16 between machines": "DiLoCo",
+    "DiLoCo int4 16 between machines": DILOCO,
+    "Gossip auto between machines": STREAM,
 }
 
 # %% ../../nbs/analysis/road_surfaces.ipynb #8a8d357e
@@ -43,7 +45,9 @@ def _label(run: Run) -> str | None:
     by_machines = rule["between"] == "machines"
     if rule["strategy"] == "allreduce" and rule["sync_every"] == 1:
         return HIERARCHICAL if by_machines else ALLREDUCE if rule["wire"] == "fp32" else None
-    return {"decent-dp": DECENT, "gossip": MACHINES if by_machines else WORKERS}.get(rule["strategy"])
+    if rule["strategy"] == "gossip":
+        return STREAM if rule["overlap"] or rule["sync_every"] == "auto" else MACHINES if by_machines else WORKERS
+    return {"decent-dp": DECENT, "diloco": DILOCO}.get(rule["strategy"])
 
 
 def _condition(run: Run) -> tuple[float, bool]:
@@ -140,6 +144,19 @@ def accuracy_table(
                 row[column] = "-" if math.isnan(score) else f"*{score:.1f}*"
     return pd.DataFrame({"method": name} | dict.fromkeys(columns, "-") | row for name, row in rows.items())
 
+# %% ../../nbs/analysis/road_surfaces.ipynb #45eccb53
+def paired_table(
+    scores: pd.DataFrame,  # by `final_scores`
+    mark: str = "",  # before the name of each method
+) -> pd.DataFrame:  # ready to print
+    "All-Reduce's top-1 accuracy by condition, and the paired differences of the other methods from it."
+    rows = {label: {"method": mark + label} for label in LABELS if label in {*scores["label"]}}
+    for name, some in _by_condition(scores).items():
+        for label, runs in some.groupby("label"):
+            top1, gain = with_margin(*interval(runs["top1"]), digits=1), points(*interval(runs["gain"]))
+            rows[str(label)][name] = f"{top1} %" if label == ALLREDUCE else gain
+    return pd.DataFrame(rows.values())
+
 # %% ../../nbs/analysis/road_surfaces.ipynb #a5f215aa
 def _gain_table(scores: pd.DataFrame, runs: list[Run]) -> pd.DataFrame:
     "Each method's paired difference from All-Reduce by condition, and its median step time."
@@ -180,6 +197,11 @@ def resnet50_section(
 A40_SECONDS = 0.060  # compute time of ResNet-50 for 64 images of 176 pixels
 
 
+def link_name(mbit: float) -> str:
+    "A bandwidth in its usual unit."
+    return f"{mbit / 1000:g} Gbit/s" if mbit >= 1000 else f"{mbit:g} Mbit/s"
+
+
 def measured_steps(
     bench: dict,  # a record of `rscd bench network`
 ) -> pd.DataFrame:  # a row per label, a column per bandwidth in Mbit/s
@@ -194,29 +216,26 @@ def forecast_steps(
 ) -> pd.Series:  # by label
     "Seconds per step of ResNet-50 on two nodes of four A40 GPUs, by the cost model."
     cluster = Machines(A40_SECONDS, nodes=2, per_node=4, between=Link(30e-6, gbit * 1e9 / 8), tree=True)
-    return pd.Series({label: resnet50_step_seconds(bench["methods"][name], cluster) for name, label in TIMED.items()})
+    fixed = {label: bench["methods"][name] for name, label in TIMED.items() if label != STREAM}
+    return pd.Series({label: resnet50_step_seconds(method, cluster) for label, method in fixed.items()})
 
 # %% ../../nbs/analysis/road_surfaces.ipynb #be1d26de
-def draw_accuracy_and_time(
-    scores: pd.DataFrame,  # by `final_scores`, of one split
-    seconds: pd.Series,  # per step, by label
-    link: str,  # its bandwidth, in words
+def draw_by_bandwidth(
+    values: pd.DataFrame,  # a row per label, a column per bandwidth in Mbit/s
+    quantity: str,  # with its unit
 ) -> Figure:
-    "Each method's top-1 accuracy, as a mean and single seeds, beside its step time."
-    fig, (left, right) = plt.subplots(1, 2, figsize=(8.4, 2.9), sharey=True, layout="constrained")
-    for y, label in enumerate(LABELS):
-        top1, colour = scores[scores["label"] == label]["top1"], colour_of_label(label)
-        left.plot(top1, [y] * len(top1), "o", ms=4, color=colour, alpha=0.45)
-        left.plot(top1.mean(), y, "D", ms=7, color=colour)
-        left.annotate(f"{top1.mean():.1f}", (top1.mean(), y), (0, 6), textcoords="offset points", ha="center", size=9)
-        right.bar_label(right.barh(y, seconds[label], height=0.55, color=colour), fmt="%.1f", padding=3, size=9)
-    left.set(xlabel="top-1 accuracy (%), simulated workers", ylim=(len(LABELS) - 0.5, -0.7))
-    left.set_xlim(scores["top1"].min() - 5, scores["top1"].max() + 5)
-    left.set_yticks(range(len(LABELS)), LABELS)
-    left.grid(axis="x", alpha=0.3)
-    right.axvline(seconds["compute only"], color="0.2", lw=1, ls=":", label="compute only")
-    right.set(xlabel=f"step time (s), measured at {link}", xlim=(0, 1.15 * seconds.max()))
-    right.legend(fontsize=9, loc="lower right", frameon=False)
+    "A time against the bandwidth of the link, with one line per method. The legend has the order of the slowest link."
+    fig, ax = plt.subplots(figsize=(8.4, 3.8), layout="constrained")
+    styles = line_styles([*values.index[::-1]])
+    for label, row in values.sort_values(values.columns.min(), ascending=False).iterrows():
+        style = {"color": "0.5", "lw": 1} if label == "compute only" else styles[str(label)] | {"marker": "o", "ms": 4}
+        ax.loglog(row, label=label, **style)
+    ax.set(xlabel="bandwidth between the machines", ylabel=quantity)
+    ax.set_xticks(values.columns, [*map(link_name, values.columns)])
+    ax.set_xticks([], minor=True)
+    ax.yaxis.set_major_formatter("{x:,.0f}")
+    ax.grid(alpha=0.3)
+    fig.legend(loc="outside right center", fontsize=9, frameon=False, handlelength=3)
     return fig
 
 # %% ../../nbs/analysis/road_surfaces.ipynb #5fea6e12
@@ -225,7 +244,8 @@ def draw_skew(
 ) -> Figure:
     "Top-1 accuracy against label skew, without and with the remedies: mean and range of the seeds."
     fig, axes = plt.subplots(1, 2, figsize=(8.4, 3.7), sharey=True, layout="constrained")
-    alphas, styles = sorted(scores["alpha"].unique(), reverse=True), line_styles([*LABELS])
+    alphas = sorted(scores["alpha"].unique(), reverse=True)
+    styles = line_styles([label for label in LABELS if label in {*scores["label"]}])
     for ax, remedies in zip(axes, (False, True), strict=True):
         for label, style in styles.items():
             mine = scores[(scores["label"] == label) & (scores["remedies"] == remedies)]
