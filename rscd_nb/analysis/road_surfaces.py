@@ -19,7 +19,7 @@ from ..benchmarks.cost import Link, Machines, resnet50_step_seconds
 from ..benchmarks.netbench import network_table
 from ..data.rscd import CLASSES
 from ..files import project_folder
-from ..methods import colour_of_label, line_styles
+from ..methods import line_styles
 
 # %% ../../nbs/analysis/road_surfaces.ipynb #7d53cb4a
 ALLREDUCE, HIERARCHICAL, DECENT = "All-Reduce", "hierarchical All-Reduce", "decent-dp"
