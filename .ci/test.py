@@ -30,11 +30,12 @@ class Tally:
             self.busy[report.nodeid] = sum(value for _, value in report.user_properties if isinstance(value, float))
             self.left_out += re.findall(r"^skipped .*", report.capstdout, re.MULTILINE)
 
-    def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
-        dearest = sorted(self.busy.items(), key=lambda pair: -pair[1])[:10]
-        most = ", ".join(f"{name} {seconds:.0f}" for name, seconds in dearest)
-        for line in (*self.left_out, f"most CPU seconds: {most}; all tests: {sum(self.busy.values()):.0f}"):
-            terminalreporter.write_line(line)
+    def summary(self) -> str:
+        """What tests skipped, and where the CPU time went."""
+        dearest = sorted(self.busy.items(), key=lambda pair: -pair[1])[:30]
+        names = {test.id: test.name for test in suite.all_tests()}
+        most = ", ".join(f"{names[test]} {seconds:.0f}" for test, seconds in dearest)
+        return "\n".join([*self.left_out, f"most CPU seconds: {most}; all tests: {sum(self.busy.values()):.0f}"])
 
     def counts(self, tests: list[suite.Test]) -> dict[str, int]:
         """How many tests passed, failed and were skipped, whole or in part. One that has not run has failed."""
@@ -54,6 +55,7 @@ def main() -> None:
     os.chdir(suite.ROOT)
     durations = ["--durations=0", "--durations-min=0.1"] if what == "all" else []
     code = pytest.main(["-v", "-n", "auto", *durations, *(test.id for test in tests)], [tally])
+    print(tally.summary())
     numbers = tally.counts(tests)
     print(", ".join(f"{number} {word}" for word, number in numbers.items() if number or word != "skipped"))
     sys.exit(int(code) or bool(numbers["failed"]))
