@@ -11,10 +11,11 @@ import math
 import matplotlib.pyplot as plt
 import pandas as pd
 from matplotlib.figure import Figure
+from matplotlib.ticker import LogLocator
 
 from .number_format import counted, plain, points, with_margin
 from .runs import Run, Setting
-from .statistics import interval
+from .statistics import interval, time_to_target
 from ..benchmarks.cost import Link, Machines, resnet50_step_seconds
 from ..benchmarks.netbench import network_table
 from ..data.rscd import CLASSES
@@ -72,6 +73,9 @@ def _largest_comparison(runs: list[Run], model: str) -> list[Run]:
     return max((group for group in groups.values() if {*map(_label, group)} > {ALLREDUCE}), key=size, default=[])
 
 # %% ../../nbs/analysis/road_surfaces.ipynb #ff01f915
+_TUNED = ("lr", "outer_lr", "outer_momentum")
+
+
 def _variant(run: Run, *ignored: str) -> tuple:
     "The settings of a run's method, without those of its condition."
     ignored += ("decode_threads", *(("fix_bn", "logit_adjustment") if _condition(run)[1] else ()))
@@ -86,7 +90,7 @@ def study_runs(
     "The runs of the comparison, with one variant of each method."
     group, rates = _largest_comparison(runs, model), {}
     for run in group:
-        rates.setdefault((run.seed, _condition(run), _variant(run, "lr")), set()).add(run.rule["lr"])
+        rates.setdefault((run.seed, _condition(run), _variant(run, *_TUNED)), set()).add(_variant(run))
     tuning = {seed for (seed, *_), tried in rates.items() if len(tried) > 1}
     chosen = []
     for label in LABELS:
@@ -219,23 +223,81 @@ def forecast_steps(
     fixed = {label: bench["methods"][name] for name, label in TIMED.items() if label != STREAM}
     return pd.Series({label: resnet50_step_seconds(method, cluster) for label, method in fixed.items()})
 
+# %% ../../nbs/analysis/road_surfaces.ipynb #981b91b9
+def chosen_schedule(
+    bench: dict,  # as for `measured_steps`
+    mbit: float,  # one of its bandwidths
+) -> dict:
+    "The settings that streaming gossip settled on."
+    return next(row["schedules"][-1] for row in bench["rows"] if row["mbit"] == mbit and row.get("schedules"))
+
+
+def runs_on_link(
+    runs: list[Run],  # of ResNet-50
+    schedule: dict,  # by `chosen_schedule`
+) -> list[Run]:
+    "The `study_runs`, in which streaming gossip has this schedule."
+    wanted = {key: schedule[key] for key in ("sync_every", "overlap", "outer_lr", "outer_momentum")}
+    wanted["wire"] = schedule["compression"]
+    return study_runs([run for run in runs if _label(run) != STREAM or wanted.items() <= run.rule.items()], "resnet50")
+
+# %% ../../nbs/analysis/road_surfaces.ipynb #c5ee6dce
+def times_to_accuracy(
+    runs: list[Run],  # of any settings; those of ResNet-50 with IID data are compared
+    bench: dict,  # as for `measured_steps`
+    target: float | None = None,  # top-1 in percent; by default the highest that every run reaches
+) -> pd.DataFrame:  # indexed by mbit, label and seed; has target, seconds, and the final top1
+    "Steps to the target, interpolated between evaluations, times the measured step time."
+    runs, step, trained = [run for run in runs if _condition(run) == (math.inf, False)], measured_steps(bench), {}
+    for mbit in step.columns:
+        schedule = chosen_schedule(bench, mbit)
+        for run in runs_on_link(runs, schedule):
+            trained[mbit, _label(run), run.seed] = run
+            if _label(run) == MACHINES and schedule["sync_every"] == schedule["overlap"] == 1:
+                trained[mbit, STREAM, run.seed] = run
+    if target is None:
+        target = int(min(max(line["top1"] for line in run.scores) for run in trained.values()))
+    rows = []
+    for (mbit, label, seed), run in trained.items():
+        curve = [(line["step"], line["top1"]) for line in run.scores]
+        steps = time_to_target(curve, target, start=(0, 100 / len(run.setting.classes)))
+        rows.append((mbit, label, seed, target, steps * step[mbit][label], run.top1))
+    index = ["mbit", "label", "seed"]
+    return pd.DataFrame(rows, columns=[*index, "target", "seconds", "top1"]).set_index(index).sort_index()
+
+# %% ../../nbs/analysis/road_surfaces.ipynb #0c77e0d9
+def ratio_interval(
+    ratios: pd.Series,  # one per seed
+) -> tuple[float, float, float]:
+    "Geometric mean, and the ends of its 95 % confidence interval."
+    mean, margin = interval(ratios.map(math.log))
+    return math.exp(mean), math.exp(mean - margin), math.exp(mean + margin)
+
+
+def ratio_text(
+    ratios: pd.Series,  # one per seed
+) -> str:
+    "The `ratio_interval` as the pages print it."
+    return "{:.2f} ({:.2f}–{:.2f})".format(*ratio_interval(ratios))
+
 # %% ../../nbs/analysis/road_surfaces.ipynb #be1d26de
-def draw_by_bandwidth(
-    values: pd.DataFrame,  # a row per label, a column per bandwidth in Mbit/s
-    quantity: str,  # with its unit
+def draw_time_to_accuracy(
+    times: pd.DataFrame,  # by `times_to_accuracy`
 ) -> Figure:
-    "A time against the bandwidth of the link, with one line per method. The legend has the order of the slowest link."
-    fig, ax = plt.subplots(figsize=(8.4, 3.8), layout="constrained")
-    styles = line_styles([*values.index[::-1]])
-    for label, row in values.sort_values(values.columns.min(), ascending=False).iterrows():
-        style = {"color": "0.5", "lw": 1} if label == "compute only" else styles[str(label)] | {"marker": "o", "ms": 4}
-        ax.loglog(row, label=label, **style)
-    ax.set(xlabel="bandwidth between the machines", ylabel=quantity)
-    ax.set_xticks(values.columns, [*map(link_name, values.columns)])
-    ax.set_xticks([], minor=True)
-    ax.yaxis.set_major_formatter("{x:,.0f}")
+    "Time to accuracy against bandwidth: mean and range of the seeds. The legend has the order of the slowest link."
+    fig, ax = plt.subplots(figsize=(8.4, 4.2), layout="constrained")
+    seconds, rates = times.groupby(["label", "mbit"])["seconds"].agg(["min", "mean", "max"]), times.index.unique("mbit")
+    styles = line_styles([label for label in reversed(LABELS) if label in seconds.index])
+    for label in seconds["mean"][:, rates.min()].sort_values(ascending=False).index:
+        mine = seconds.loc[label]
+        ax.fill_between(mine.index, mine["min"], mine["max"], color=styles[label]["color"], alpha=0.1, lw=0)
+        ax.loglog(mine["mean"], label=label, marker="o", ms=4, **styles[label])
+    ax.set(xlabel="bandwidth between the machines", ylabel=f"time to {times['target'].iloc[0]:g} % top-1 accuracy (s)")
+    ax.set_xticks(rates, [*map(link_name, rates)])
+    ax.minorticks_off()
+    ax.yaxis.set(major_locator=LogLocator(subs=(1, 3)), major_formatter="{x:,.0f}")
     ax.grid(alpha=0.3)
-    fig.legend(loc="outside right center", fontsize=9, frameon=False, handlelength=3)
+    ax.legend(frameon=False, handlelength=3)
     return fig
 
 # %% ../../nbs/analysis/road_surfaces.ipynb #5fea6e12

@@ -10,7 +10,11 @@ from rscd_nb.analysis.report import write_readme
 from rscd_nb.core import UserError
 
 ROOT = Path(__file__).resolve().parents[2]
-DECENT, GOSSIP = (f"records/pavements-{arm}.jsonl" for arm in ("decent_dp", "gossip_machines"))
+ALLREDUCE, DECENT, DILOCO = (f"records/pavements_grouped-{arm}.jsonl" for arm in ("allreduce", "decent_dp", "diloco"))
+
+
+def is_headline(record: dict) -> bool:
+    return "resnet50" in record["config"]["train"]["model"] and record["data"]["split"] == "IID"
 
 
 def edit(path: Path, change) -> None:
@@ -31,20 +35,24 @@ class Pages(unittest.TestCase):
         shutil.copytree(ROOT / "reports/records", self.reports / "records")
 
     def test_changed_number_is_shown(self):
+        runs = [json.loads(line)["record"] for line in (self.reports / ALLREDUCE).read_text().splitlines()]
+        reference = {run["seeds"]["train"]: run["final"]["top1"] for run in runs if is_headline(run)}
+
         def worsen(run):
-            run["record"]["final"]["top1"] = 80 if run["record"]["data"]["split"] == "IID" else 43
+            if is_headline(record := run["record"]):
+                record["final"]["top1"] = reference[record["seeds"]["train"]] - 7
 
         edit(self.reports / DECENT, worsen)
         write_readme(self.reports, self.readme)
         changed = set(self.readme.read_text().splitlines()) ^ set((ROOT / "README.md").read_text().splitlines())
         self.assertEqual(len(changed), 2, "one line, before and after")
-        self.assertRegex(self.readme.read_text(), r"Label skew costs .* decent-dp 37\b")
+        self.assertRegex(self.readme.read_text(), r"\| decent-dp .*\| -7\.0\b")
 
     def test_claim_without_support_stops_the_page(self):
         def spoil(run):
             run["record"]["final"]["top1"] -= 20
 
-        edit(self.reports / GOSSIP, spoil)
-        with self.assertRaisesRegex(UserError, "index.ipynb claims what the records do not say: gossip matches"):
+        edit(self.reports / DILOCO, spoil)
+        with self.assertRaisesRegex(UserError, "index.ipynb claims what the records do not say: DiLoCo ends higher"):
             write_readme(self.reports, self.readme)
         self.assertFalse(self.readme.exists())
