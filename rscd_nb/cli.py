@@ -32,7 +32,7 @@ import typer.main
 from loguru import logger
 
 from .config import load_config, read_config, simulation_overrides
-from .core import Stopped, UserError, check_folder, cores, expand, parse_network
+from .core import Stopped, UserError, check_folder, cores, expand, fast_imports, parse_network
 from .exports import warn_if_not_exported
 from .jobs.processes import Unfailing, start_forkserver
 
@@ -201,15 +201,16 @@ def train(
     """
     if machines:
         os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")  # as for rscd run
-    from rscd_nb.launcher.cluster import Cluster, mention_other_nodes
-    from rscd_nb.jobs.launch import config_of_job, getting_on, launch
-    from rscd_nb.jobs.machines import check_training_together, spec_of_training, settings_for_machines
-    from rscd_nb.launcher.rendezvous import together
-    from rscd_nb.jobs.netlab import train_in_network
-    from rscd_nb.data.class_folders import warn_if_split_is_stale
-    from rscd_nb.data.stand_in import write_missing
-    from rscd_nb.training.train import check_training
-    from rscd_nb.jobs.sweep import load_sweep
+    with fast_imports():
+        from rscd_nb.launcher.cluster import Cluster, mention_other_nodes
+        from rscd_nb.jobs.launch import config_of_job, getting_on, launch
+        from rscd_nb.jobs.machines import check_training_together, spec_of_training, settings_for_machines
+        from rscd_nb.launcher.rendezvous import together
+        from rscd_nb.jobs.netlab import train_in_network
+        from rscd_nb.data.class_folders import warn_if_split_is_stale
+        from rscd_nb.data.stand_in import write_missing
+        from rscd_nb.training.train import check_training
+        from rscd_nb.jobs.sweep import load_sweep
 
     unused = ("data", "train") if sweep else ("cell",)
     if given := [name for name in unused if context.get_parameter_source(name).name == "COMMANDLINE"]:
@@ -293,7 +294,8 @@ def run_command(
     """
     if machines:
         os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")  # read by torch's import: else it warns of each machine whose address has no name
-    from rscd_nb.scripts.run import check_script, parse_interval, plan_for, run_plan, workers_here
+    with fast_imports():
+        from rscd_nb.scripts.run import check_script, parse_interval, plan_for, run_plan, workers_here
 
     options = {"compression": compression, "compression_rank": compression_rank, "topology": topology, "order": order, "sync_every": parse_interval(sync_every), "rounds_per_step": rounds_per_step, "timeout": timeout, "bucket_cap_mb": bucket_cap_mb}
     given = {name: value for name, value in options.items() if value is not None} | ({"correct_noise": False} if uncorrected else {})
@@ -338,7 +340,8 @@ def compare_command(
     rscd compare --for 30m --machines 2 --meet desk1 train.py
     """
     os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")  # as in `run_command`
-    from rscd_nb.scripts.compare import Comparison, parse_duration
+    with fast_imports():
+        from rscd_nb.scripts.compare import Comparison, parse_duration
 
     words = [*["-m"] * module, script, *(arguments or ())]
     Comparison(words, parse_duration(duration), out, nproc, machines, meet, (methods or "").replace(",", " ").split()).run(anew)
@@ -368,10 +371,11 @@ def sweep_command(
 
     rscd sweep config/sweep/study.toml --slurm slurm/8xA40.sh -A PROJECT -- --partition=gpu --time=2:00:00
     """
-    from rscd_nb.analysis.report import write_reports
-    from rscd_nb.data.class_folders import warn_if_split_is_stale
-    from rscd_nb.data.stand_in import write_missing
-    from rscd_nb.jobs.sweep import SomeFailed, finished, load_sweep, run_in_turn, run_side_by_side, submit, workers_of
+    with fast_imports():
+        from rscd_nb.analysis.report import write_reports
+        from rscd_nb.data.class_folders import warn_if_split_is_stale
+        from rscd_nb.data.stand_in import write_missing
+        from rscd_nb.jobs.sweep import SomeFailed, finished, load_sweep, run_in_turn, run_side_by_side, submit, workers_of
 
     if network and (slurm or jobs > 1):
         raise UserError("runs in an emulated network run sequentially on this machine: leave out --slurm and --jobs, or --network.")
@@ -468,7 +472,8 @@ def study_command(
 
     rscd study --only 3 --only 7 --jobs 2
     """
-    from rscd_nb.analysis.study import RECORDS, load_both, load_study, run_study, study_table
+    with fast_imports():
+        from rscd_nb.analysis.study import RECORDS, load_both, load_study, run_study, study_table
 
     questions, records = load_study(folder, tuple(only or ())), None if anew else RECORDS
     if list_:
@@ -555,7 +560,8 @@ def classify_command(
         return serve_page(run, runs, address)
     if not photographs:
         raise UserError("name images or folders after the run, or add --serve for an upload page.")
-    from rscd_nb.inference.classify import classify
+    with fast_imports():
+        from rscd_nb.inference.classify import classify
 
     if not classify(run, photographs, csv, sheet if wrong else None, runs, print, page):
         raise typer.Exit(1)
@@ -572,7 +578,8 @@ def export_command(
 
     Example: rscd export latest --to onnx
     """
-    from rscd_nb.inference.export import export
+    with fast_imports():
+        from rscd_nb.inference.export import export
 
     print(f"weights, classes and preprocessing are in {export(run, to, out, runs)}")
 
@@ -587,9 +594,10 @@ def report(
 
     Example: rscd report --runs runs
     """
-    from rscd_nb.analysis.report import NEEDED, write_readme, write_reports
-    from rscd_nb.jobs.processes import start_forkserver
-    from rscd_nb.records import relink
+    with fast_imports():
+        from rscd_nb.analysis.report import NEEDED, write_readme, write_reports
+        from rscd_nb.jobs.processes import start_forkserver
+        from rscd_nb.records import relink
 
     start_forkserver(clean=True, modules=NEEDED)
     out = out or runs / "report"
@@ -624,11 +632,12 @@ def advise_command(
 
     rscd advise --runs runs --cluster runs/bench/cluster.json --target 0.97
     """
-    from rscd_nb.analysis.recommendation_report import answer_text, check_model, save_answer
-    from rscd_nb.analysis.recommendation import advise
-    from rscd_nb.analysis.training_time import largest_setting
-    from rscd_nb.benchmarks.clusters import cluster_from
-    from rscd_nb.analysis.runs import load_runs
+    with fast_imports():
+        from rscd_nb.analysis.recommendation_report import answer_text, check_model, save_answer
+        from rscd_nb.analysis.recommendation import advise
+        from rscd_nb.analysis.training_time import largest_setting
+        from rscd_nb.benchmarks.clusters import cluster_from
+        from rscd_nb.analysis.runs import load_runs
 
     machines, benched = cluster_from(cluster, {"compute": compute, "bandwidth": bandwidth, "latency": latency, "nodes": nodes, "per_node": per_node})
     found = load_runs(runs)
@@ -653,7 +662,8 @@ class _Benches(typer.core.TyperGroup):
         if name not in BENCHES:
             return None
         one = typer.Typer(add_completion=False)
-        one.command(name)(import_module(f"rscd_nb.{BENCHES[name]}").command)
+        with fast_imports():
+            one.command(name)(import_module(f"rscd_nb.{BENCHES[name]}").command)
         return typer.main.get_command(one)
 
 

@@ -10,6 +10,7 @@ __all__ = ['PASSING', 'PATIENCE', 'UserError', 'Stopped', 'asked_to_stop', 'stop
 
 # %% ../nbs/00_core.ipynb #eb27bd70
 import ctypes
+import gc
 import difflib
 import errno
 import fcntl
@@ -516,3 +517,14 @@ def cores() -> int:
     "Cores this process may use: under Slurm or in a container often fewer than the machine has."
     visible = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
     return max(1, math.ceil(min(visible, _quota())))
+
+# %% ../nbs/00_core.ipynb #d7938098
+@contextmanager
+def fast_imports() -> Iterator[None]:
+    "Pause garbage collection while a program starts, and exclude the objects that exist by then from later collections."
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.freeze()
+        gc.enable()

@@ -7,7 +7,6 @@ __all__ = ['set_title', 'short_folder', 'start_forkserver', 'adopt', 'call', 'Ke
            'threads_each']
 
 # %% ../../nbs/jobs/51_processes.ipynb #2b87d6f3
-import gc
 import json
 import multiprocessing
 import os
@@ -15,14 +14,14 @@ import signal
 import sys
 import tempfile
 import threading
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from importlib import import_module
 from multiprocessing import forkserver, resource_tracker, util
 from pathlib import Path
 
 import cloudpickle
 
-from ..core import UserError, cores, die_with_parent, prctl
+from ..core import UserError, cores, die_with_parent, fast_imports, prctl
 from ..launcher.agent import threads_asked_for, threads_each
 from ..signals import end_if_asked
 from ..torch_patches import can_fork_forkserver, fork_forkserver, module_replaced
@@ -49,17 +48,12 @@ def _import_all(modules: tuple[str, ...] = _HEAVY) -> None:
     "Import what a worker, or another forked process, needs. Should that fail, that process will meet it too, and say it."
     os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")  # read by the import: else torch warns of each peer whose address has no name, as in an emulated network
     os.environ.pop("MPLBACKEND", None)  # an IDE's, for its own windows: matplotlib refuses to be imported where it has no such backend
-    gc.disable()  # there is no garbage yet, only ever more modules to look through
-    try:
+    with fast_imports(), suppress(Exception):
         _papermill()
         if modules is _HEAVY:
             import_module("rscd_nb.data.damage").compile_all()
         for name in modules:
             import_module(name)
-    except Exception:
-        pass
-    gc.freeze()  # a collection in a forked process would write to all of these objects, and so copy their memory
-    gc.enable()
 
 
 def _be_forkserver() -> None:
@@ -225,6 +219,8 @@ class Kernel:
     def _become(self, reads: int) -> None:
         from ipykernel.kernelapp import IPKernelApp
 
+        with module_replaced("debugpy", None):  # slow to import, and papermill has no debugger
+            import_module("ipykernel.debugger")
         with os.fdopen(reads) as pipe:
             said = pipe.read()
         if said:  # or else the parent has ended

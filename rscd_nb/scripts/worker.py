@@ -30,7 +30,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from ..core import UserError, die_with_parent, write_atomic
+from ..core import UserError, die_with_parent, fast_imports, write_atomic
 from ..distributed.data_parallel import GossipDataParallel
 from ..distributed.ddp_interface import TorchDDP
 from ..distributed.devices import StepTimer, gpu_in_use, is_gpu, on_device
@@ -315,7 +315,8 @@ def execute_script() -> None:
     "What a worker of `rscd run` does; its arguments: a `Plan` as JSON, then the script's."
     die_with_parent()
     _tell_briefly()
-    watch = _watch_models(Plan(**json.loads(sys.argv[1])))
+    with fast_imports():  # of torch's compiler; this also ends the pause in garbage collection that `command_of` began
+        watch = _watch_models(Plan(**json.loads(sys.argv[1])))
     try:
         try:
             _execute(sys.argv[2:])
@@ -345,7 +346,7 @@ def command_of(
 ) -> list[str]:  # to start a process with
     "The command of a worker."
     program = (  # Ctrl-C may come while torch is imported
-        "import signal; handler = signal.signal(signal.SIGINT, signal.SIG_DFL); "
+        "import gc, signal; gc.disable(); handler = signal.signal(signal.SIGINT, signal.SIG_DFL); "
         "from rscd_nb.scripts.worker import execute_script; signal.signal(signal.SIGINT, handler); execute_script()"
     )
     return [sys.executable, "-u", "-P", "-c", program, json.dumps(asdict(plan)), *script]
