@@ -42,6 +42,7 @@ def preload(shared: Path) -> None:
         for name in rscd.CLASSES:  # the tiles of generated images take seconds, and are kept
             synthetic.render(name, 0, 0)
         synthetic.render = joblib.Memory(shared, verbose=0).cache(synthetic.render)
+        vars(synthetic)["cores"] = lambda: 1  # spawned processes would not use this cache
         processes._import_all()  # last: it freezes the garbage collector's objects
 
 
