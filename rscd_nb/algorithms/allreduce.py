@@ -14,7 +14,6 @@ from typing import cast
 
 import torch
 import torch.distributed as dist
-from fastcore.basics import patch
 from torch import Tensor, nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook
 from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState
@@ -260,63 +259,52 @@ class AllReduce(Parallel):
     def bytes_sent(self) -> float:
         return allreduce_bytes(self, self.workers)
 
-# %% ../../nbs/algorithms/allreduce.ipynb #21e55da5
-@patch(as_prop=True)
-def _is_local(self: AllReduce) -> bool:
-    "True if the step under way is one of local SGD."
-    return self.cfg.sync_every > 1 and self.steps >= self.sync_steps
+    @property
+    def _is_local(self) -> bool:
+        "True if the step under way is one of local SGD."
+        return self.cfg.sync_every > 1 and self.steps >= self.sync_steps
 
+    def _forward(self, images: Tensor) -> Tensor:
+        with self._ddp.no_sync() if self._is_local or self._accumulating else nullcontext():
+            try:
+                return self._ddp(images)
+            except RuntimeError as e:
+                if "finished reduction" not in str(e):
+                    raise
+                raise UserError(
+                    f"train.model {self.cfg.model} left some of its parameters unused in the last step, and DDP waits "
+                    "for the gradients of all; multiply the unused outputs by 0, or train with strategy gossip."
+                ) from None
 
-@patch
-def _forward(self: AllReduce, images: Tensor) -> Tensor:
-    with self._ddp.no_sync() if self._is_local or self._accumulating else nullcontext():
-        try:
-            return self._ddp(images)
-        except RuntimeError as e:
-            if "finished reduction" not in str(e):
-                raise
-            raise UserError(
-                f"train.model {self.cfg.model} left some of its parameters unused in the last step, and DDP waits "
-                "for the gradients of all; multiply the unused outputs by 0, or train with strategy gossip."
-            ) from None
+    def backward(self, loss: Tensor) -> None:
+        "Where machines take unequal parts of a batch, each worker's gradient counts in proportion to its images."
+        super().backward(loss if self.weight_in_mean == 1 else loss * self.weight_in_mean)
 
+    def finish(self) -> None:
+        if self._gradients.apply():
+            self._optim.step()
+        self._optim.zero_grad()
+        self._sched.step()
+        if self.steps > self.sync_steps and self.cfg.sync_every > 1 and self.steps % self.cfg.sync_every == 0:
+            average_([in_memory_order(p) for p in self.parameters])
 
-@patch
-def backward(self: AllReduce, loss: Tensor) -> None:
-    "Where machines take unequal parts of a batch, each worker's gradient counts in proportion to its images."
-    super(AllReduce, self).backward(loss if self.weight_in_mean == 1 else loss * self.weight_in_mean)
+    def state_dict(self) -> dict:
+        state = super().state_dict()
+        state |= {"optimizers": [self._optim.state_dict()], "schedulers": [self._sched.state_dict()]}
+        if isinstance(hook := self._hook_state, PowerSGDState):
+            state["powersgd"] = {"iter": hook.iter} | _memories(hook)
+        elif hook:
+            state |= hook.state_dict()
+        return state
 
-
-@patch
-def finish(self: AllReduce) -> None:
-    if self._gradients.apply():
-        self._optim.step()
-    self._optim.zero_grad()
-    self._sched.step()
-    if self.steps > self.sync_steps and self.cfg.sync_every > 1 and self.steps % self.cfg.sync_every == 0:
-        average_([in_memory_order(p) for p in self.parameters])
-
-# %% ../../nbs/algorithms/allreduce.ipynb #7c6d51cb
-@patch
-def state_dict(self: AllReduce) -> dict:
-    state = super(AllReduce, self).state_dict()
-    state |= {"optimizers": [self._optim.state_dict()], "schedulers": [self._sched.state_dict()]}
-    if isinstance(hook := self._hook_state, PowerSGDState):
-        state["powersgd"] = {"iter": hook.iter} | _memories(hook)
-    elif hook:
-        state |= hook.state_dict()
-    return state
-
-
-@patch
-def load_state_dict(self: AllReduce, state: dict) -> None:
-    super(AllReduce, self).load_state_dict(state)
-    self._optim.load_state_dict(state["optimizers"][0])
-    self._sched.load_state_dict(state["schedulers"][0])
-    if isinstance(hook := self._hook_state, HierarchicalAllReduce):
-        hook.load_state_dict(state)
-    elif hook:
-        saved, here = state["powersgd"], self.world.device
-        hook.iter = saved["iter"]
-        for name, memory in _memories(hook).items():
-            memory.update({bucket: tensor.to(here) for bucket, tensor in saved[name].items()})
+    def load_state_dict(self, state: dict) -> None:
+        super().load_state_dict(state)
+        self._optim.load_state_dict(state["optimizers"][0])
+        self._sched.load_state_dict(state["schedulers"][0])
+        if isinstance(hook := self._hook_state, HierarchicalAllReduce):
+            hook.load_state_dict(state)
+        elif hook:
+            saved, here = state["powersgd"], self.world.device
+            hook.iter = saved["iter"]
+            for name, memory in _memories(hook).items():
+                memory.update({bucket: tensor.to(here) for bucket, tensor in saved[name].items()})

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any, cast
 
 import torch
 import torch.distributed as dist
-from fastcore.basics import patch
 from loguru import logger
 from torch import Tensor, nn
 from torch.profiler import record_function
@@ -154,88 +153,70 @@ class DecentDP(Parallel):
     def bytes_sent(self) -> float:
         return messages_a_step(self.topology, self.world.rank) * self._model_bytes * self.steps
 
-# %% ../../nbs/algorithms/decentdp.ipynb #a8314d24
-@patch
-def finish(self: DecentDP) -> None:
-    if self.steps == 1:
-        return self._start()
-    for bucket in range(self._next, len(self._missing)):  # with weights that got no gradient
-        self._update(None, bucket)
-    self._expect_gradients()
+    def finish(self) -> None:
+        if self.steps == 1:
+            return self._start()
+        for bucket in range(self._next, len(self._missing)):  # with weights that got no gradient
+            self._update(None, bucket)
+        self._expect_gradients()
 
+    def _start(self) -> None:
+        "Have the library build its buckets and make update 1 now, not in the second forward pass."
+        order = self._ddp._traced_param_ids
+        order += sorted(set(range(len(self.parameters))) - set(order))  # weights that had no turn yet
+        dist.broadcast_object_list(shared := [order], 0)
+        self._ddp._traced_param_ids = shared[0]
+        self._ddp._model = nn.Identity().eval()
+        self._ddp(torch.empty(0))
+        self._ddp._model = self.model
+        self._ddp._comm_ops = _Handles(_Handle() for _ in self._ddp._comm_ops)
+        self._count_gradients()
 
-@patch
-def _start(self: DecentDP) -> None:
-    "Have the library build its buckets and make update 1 now, not in the second forward pass."
-    order = self._ddp._traced_param_ids
-    order += sorted(set(range(len(self.parameters))) - set(order))  # weights that had no turn yet
-    dist.broadcast_object_list(shared := [order], 0)
-    self._ddp._traced_param_ids = shared[0]
-    self._ddp._model = nn.Identity().eval()
-    self._ddp(torch.empty(0))
-    self._ddp._model = self.model
-    self._ddp._comm_ops = _Handles(_Handle() for _ in self._ddp._comm_ops)
-    self._count_gradients()
+    def _count_gradients(self) -> None:
+        "From now on, update a bucket when all of its gradients are there."
+        hooks = self._ddp._ddp_hooks
+        while hooks:
+            hooks.pop().remove()
+        for bucket, params in enumerate(self._ddp._param_buckets):
+            for p in params:
+                hooks.append(p.register_post_accumulate_grad_hook(lambda _, bucket=bucket: self._on_gradient(bucket)))
+        self._expect_gradients()
 
-# %% ../../nbs/algorithms/decentdp.ipynb #a2cd8129
-@patch
-def _count_gradients(self: DecentDP) -> None:
-    "From now on, update a bucket when all of its gradients are there."
-    hooks = self._ddp._ddp_hooks
-    while hooks:
-        hooks.pop().remove()
-    for bucket, params in enumerate(self._ddp._param_buckets):
-        for p in params:
-            hooks.append(p.register_post_accumulate_grad_hook(lambda _, bucket=bucket: self._on_gradient(bucket)))
-    self._expect_gradients()
+    def _expect_gradients(self) -> None:
+        self._next, self._missing = 0, [len(params) for params in self._ddp._param_buckets]
 
+    def _on_gradient(self, bucket: int) -> None:
+        if self._accumulating:
+            return
+        self._missing[bucket] -= 1
+        while self._next < len(self._missing) and not self._missing[self._next]:
+            self._update(None, self._next)
+            self._next += 1
 
-@patch
-def _expect_gradients(self: DecentDP) -> None:
-    self._next, self._missing = 0, [len(params) for params in self._ddp._param_buckets]
+    def _wait(self) -> None:
+        "Wait for the pending exchanges; the next step mixes in what arrived, as usual."
+        for handle in cast(_Handles, self._ddp._comm_ops):
+            handle.wait()
 
+    def state_dict(self) -> dict:
+        self._wait()
+        return super().state_dict() | _state_of(self._ddp)
 
-@patch
-def _on_gradient(self: DecentDP, bucket: int) -> None:
-    if self._accumulating:
-        return
-    self._missing[bucket] -= 1
-    while self._next < len(self._missing) and not self._missing[self._next]:
-        self._update(None, self._next)
-        self._next += 1
+    def load_state_dict(self, state: dict) -> None:
+        if left_out := set(range(len(self.parameters))) - set(state["bucket_order"]):
+            name = self._ddp._param_names[min(left_out)]
+            raise UserError(
+                f"{len(left_out)} weights of train.model {self.cfg.model}, {name} among them, were never trained "
+                "in this run, which an earlier version started; delete its folder to train from scratch."
+            )
+        super().load_state_dict(state)
+        _restore(self._ddp, state)
+        self._count_gradients()
 
-# %% ../../nbs/algorithms/decentdp.ipynb #9442fe27
-@patch
-def _wait(self: DecentDP) -> None:
-    "Wait for the pending exchanges; the next step mixes in what arrived, as usual."
-    for handle in cast(_Handles, self._ddp._comm_ops):
-        handle.wait()
-
-
-@patch
-def state_dict(self: DecentDP) -> dict:
-    self._wait()
-    return super(DecentDP, self).state_dict() | _state_of(self._ddp)
-
-
-@patch
-def load_state_dict(self: DecentDP, state: dict) -> None:
-    if left_out := set(range(len(self.parameters))) - set(state["bucket_order"]):
-        name = self._ddp._param_names[min(left_out)]
-        raise UserError(
-            f"{len(left_out)} weights of train.model {self.cfg.model}, {name} among them, were never trained "
-            "in this run, which an earlier version started; delete its folder to train from scratch."
-        )
-    super(DecentDP, self).load_state_dict(state)
-    _restore(self._ddp, state)
-    self._count_gradients()
-
-
-@patch
-def close(self: DecentDP) -> None:
-    self._wait()
-    for hook in self._ddp._ddp_hooks:  # autograd holds them where Python's garbage collector does not look
-        hook.remove()
-    dist.barrier()  # nobody hangs up on a peer that still listens
-    for group in self._ddp._topo._registry.values():  # the library leaves them open
-        dist.destroy_process_group(group)
+    def close(self) -> None:
+        self._wait()
+        for hook in self._ddp._ddp_hooks:  # autograd holds them where Python's garbage collector does not look
+            hook.remove()
+        dist.barrier()  # nobody hangs up on a peer that still listens
+        for group in self._ddp._topo._registry.values():  # the library leaves them open
+            dist.destroy_process_group(group)

@@ -12,7 +12,6 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from fastcore.basics import patch
 from loguru import logger
 from torch import Tensor, nn
 from torch.profiler import record_function
@@ -218,207 +217,171 @@ class Gossip(Parallel):
     def num_independent_steps(self) -> int:
         return self.engine.workers.models
 
+    def mix(
+        self,
+        bucket: Bucket,  # whose exchange may be pending
+    ) -> None:
+        "Take in the messages of the pending exchange."
+        self.engine.mix(bucket)
+
+    def update(
+        self,
+        bucket: Bucket,  # whose gradients are ready
+    ) -> None:
+        "The optimizer's step."
+        if self._has_noise:
+            self.engine.remove_noise(bucket.optimizer)
+        bucket.optimizer.step()
+        bucket.optimizer.zero_grad()
+
+    def send(
+        self,
+        bucket: Bucket,  # with new weights
+    ) -> None:
+        "Start an exchange with the group of the bucket's next round, if its phase has come."
+        self.engine.topology, self.engine.sync_steps = self.topology, self.sync_steps  # a subclass may change them
+        self.engine.send(bucket)
+
+    def is_due(
+        self,
+        bucket: Bucket,  # any
+    ) -> bool:
+        "Tell whether a bucket is sent in this step."
+        return self.engine.is_due(bucket)
+
+    def _step(self, bucket: Bucket, has_gradients: bool = True) -> None:
+        "Mix, update, send."
+        with record_function("step/update"):
+            self.engine.before_update([bucket], has_gradients=has_gradients)
+            if not self._together:
+                self.send(bucket)
+
+    def _skip(self, bucket: Bucket) -> None:
+        "Leave out a step in which some worker's gradient has overflowed."
+        bucket.optimizer.zero_grad()
+        if self.cfg.streams or self.cfg.sync_every > 1:  # else an exchange would wait for a whole period
+            self._step(bucket, has_gradients=False)
+        else:
+            bucket.steps += 1
+
+    @property
+    def _together(self) -> bool:
+        "True while gradients are averaged over all workers."
+        return self.steps <= self.cfg.full_sync_steps
+
+    @property
+    def _has_noise(self) -> bool:
+        return self.engine.corrects_noise and not self._together
+
+    def _forward(self, images: Tensor) -> Tensor:
+        if self._mean:
+            self._mean.before_forward(not self._accumulating)
+        if self.engine.may_wait(is_training=True) and self.engine.before_forward():
+            with self.engine.layer_by_layer():
+                return self.model(images)
+        return self.model(images)
+
+    @torch.no_grad()
+    def finish(self) -> None:
+        if self._together:
+            average_(self._gradients.of_all)  # simulated workers have the mean already
+            self.engine.bytes_sent += int(ring_factor(self.world.size) * self._model_bytes)
+        kept_length = self.engine.observe_noise() if self._has_noise else 1.0
+        is_finite = self._gradients.apply(kept_length)  # unscale and clip
+        for bucket in self.buckets[self._next :]:
+            self._step(bucket) if is_finite else self._skip(bucket)
+        self._next = 0
+        for bucket in self.buckets:
+            bucket.scheduler.step()
+            bucket.missing, bucket.rounds_left = len(bucket.params), self.cfg.rounds_per_step - 1
+        if self.world.mailbox is None:  # simulated workers take their rounds together
+            self.engine.finish_rounds(self.buckets, self.another_round)
+        if self.steps == self.cfg.full_sync_steps:
+            self.begin_messages()
+
+    def another_round(self) -> None:
+        "Take in what the buckets of this step were sent, and send them once more, to the peers of the next round."
+        with record_function("step/update"):
+            self.engine.another_round(self.buckets)
+
+    def _step_in_backward(self) -> list[Any]:  # handles of hooks
+        "Of several buckets, have each stepped and sent while the backward pass goes on, where nothing needs them all."
+        if len(self.buckets) == 1 or self._gradients.needs_all or self._machine or self.cfg.correct_noise:
+            return []
+        hooks = [(p, partial(self._on_gradient, bucket)) for bucket in self.buckets for p in bucket.params]
+        return [p.register_post_accumulate_grad_hook(hook) for p, hook in hooks]
+
+    @torch.no_grad()
+    def _on_gradient(self, bucket: Bucket, weight: Tensor) -> None:
+        "Step every bucket that is complete, in the same order on all workers."
+        if self._accumulating or self._together:
+            return
+        bucket.missing -= 1
+        while self._next < len(self.buckets) and not self.buckets[self._next].missing:
+            self._step(self.buckets[self._next])
+            self._next += 1
+
+    @property
+    def lr(self) -> float:
+        return float(self.buckets[0].scheduler.get_last_lr()[0])
+
+    @property
+    def schedules(self) -> list[dict]:
+        return self.engine.schedules
+
+    @property
+    def phases(self) -> dict[str, int]:
+        "The phase of each parameter, by its name."
+        return {name: bucket.phase for bucket in self.buckets for name in bucket.names}
+
+    @property
+    def bytes_sent(self) -> float:
+        return self.engine.bytes_sent
+
+    def begin_messages(self) -> None:
+        "Begin the wire's states from the weights of now, which all workers have."
+        self.engine.topology = self.topology
+        for bucket in self.buckets:
+            self.engine.begin_exchanges(bucket, groups=self.groups_of(self.topology, self.engine.workers.model_rank))
+
+    def state_dict(self) -> dict:
+        buckets = [bucket.state_dict() for bucket in self.buckets]  # first, for it waits for what is pending
+        state = super().state_dict() | {"buckets": buckets, "bytes_sent": self.engine.bytes_sent}
+        if self.machines:
+            state["machines"] = list(self.machines)
+        if self.cfg.correct_noise:
+            state["noise"] = self.engine.noise.state_dict()
+        return state
+
+    def load_state_dict(self, state: dict) -> None:
+        if self.machines and state["machines"] != list(self.machines):  # all workers see the same
+            before, now = (", ".join(map(str, sizes)) for sizes in (state["machines"], self.machines))
+            raise UserError(
+                f"the run was trained on machines with {before} workers so far, not {now}; "
+                "start as many on each as before, or train in another folder."
+            )
+        super().load_state_dict(state)
+        for bucket, saved in zip(self.buckets, state["buckets"]):
+            bucket.load_state_dict(saved | {"steps": self.steps})
+        self.engine.bytes_sent = state["bytes_sent"]
+        self.engine.load_noise(state.get("noise"))
+
+    def close(self) -> None:
+        for bucket in self.buckets:
+            bucket.wait()
+            if bucket.stream and bucket.stream.pacer:
+                bucket.stream.pacer.close()
+        for hook in self._hooks:  # autograd holds them where Python's garbage collector does not look
+            hook.remove()
+        self.exchange.close()
+        if self._mean:
+            self._mean.close()
+        if self._machine:
+            self._machine.close()
+
 
 def _tell_of_machines(sizes: tuple[int, ...]) -> None:
     if len(sizes) > 1:
         logger.info(f"gossip between {len(sizes)} machines with {', '.join(map(str, sizes))} workers")
     else:
         logger.info("all workers are on one machine: they use All-Reduce, without gossip")
-
-# %% ../../nbs/algorithms/gossip.ipynb #7fd3dd05
-@patch
-def mix(
-    self: Gossip,
-    bucket: Bucket,  # whose exchange may be pending
-) -> None:
-    "Take in the messages of the pending exchange."
-    self.engine.mix(bucket)
-
-
-@patch
-def update(
-    self: Gossip,
-    bucket: Bucket,  # whose gradients are ready
-) -> None:
-    "The optimizer's step."
-    if self._has_noise:
-        self.engine.remove_noise(bucket.optimizer)
-    bucket.optimizer.step()
-    bucket.optimizer.zero_grad()
-
-
-@patch
-def send(
-    self: Gossip,
-    bucket: Bucket,  # with new weights
-) -> None:
-    "Start an exchange with the group of the bucket's next round, if its phase has come."
-    self.engine.topology, self.engine.sync_steps = self.topology, self.sync_steps  # a subclass may change them
-    self.engine.send(bucket)
-
-
-@patch
-def is_due(
-    self: Gossip,
-    bucket: Bucket,  # any
-) -> bool:
-    "Tell whether a bucket is sent in this step."
-    return self.engine.is_due(bucket)
-
-# %% ../../nbs/algorithms/gossip.ipynb #210b7401
-@patch
-def _step(self: Gossip, bucket: Bucket, has_gradients: bool = True) -> None:
-    "Mix, update, send."
-    with record_function("step/update"):
-        self.engine.before_update([bucket], has_gradients=has_gradients)
-        if not self._together:
-            self.send(bucket)
-
-
-@patch
-def _skip(self: Gossip, bucket: Bucket) -> None:
-    "Leave out a step in which some worker's gradient has overflowed."
-    bucket.optimizer.zero_grad()
-    if self.cfg.streams or self.cfg.sync_every > 1:  # else an exchange would wait for a whole period
-        self._step(bucket, has_gradients=False)
-    else:
-        bucket.steps += 1
-
-
-@patch(as_prop=True)
-def _together(self: Gossip) -> bool:
-    "True while gradients are averaged over all workers."
-    return self.steps <= self.cfg.full_sync_steps
-
-
-@patch(as_prop=True)
-def _has_noise(self: Gossip) -> bool:
-    return self.engine.corrects_noise and not self._together
-
-# %% ../../nbs/algorithms/gossip.ipynb #c25e82c4
-@patch
-def _forward(self: Gossip, images: Tensor) -> Tensor:
-    if self._mean:
-        self._mean.before_forward(not self._accumulating)
-    if self.engine.may_wait(is_training=True) and self.engine.before_forward():
-        with self.engine.layer_by_layer():
-            return self.model(images)
-    return self.model(images)
-
-
-@patch
-@torch.no_grad()
-def finish(self: Gossip) -> None:
-    if self._together:
-        average_(self._gradients.of_all)  # simulated workers have the mean already
-        self.engine.bytes_sent += int(ring_factor(self.world.size) * self._model_bytes)
-    kept_length = self.engine.observe_noise() if self._has_noise else 1.0
-    is_finite = self._gradients.apply(kept_length)  # unscale and clip
-    for bucket in self.buckets[self._next :]:
-        self._step(bucket) if is_finite else self._skip(bucket)
-    self._next = 0
-    for bucket in self.buckets:
-        bucket.scheduler.step()
-        bucket.missing, bucket.rounds_left = len(bucket.params), self.cfg.rounds_per_step - 1
-    if self.world.mailbox is None:  # simulated workers take their rounds together
-        self.engine.finish_rounds(self.buckets, self.another_round)
-    if self.steps == self.cfg.full_sync_steps:
-        self.begin_messages()
-
-
-@patch
-def another_round(self: Gossip) -> None:
-    "Take in what the buckets of this step were sent, and send them once more, to the peers of the next round."
-    with record_function("step/update"):
-        self.engine.another_round(self.buckets)
-
-# %% ../../nbs/algorithms/gossip.ipynb #09684001
-@patch
-def _step_in_backward(self: Gossip) -> list[Any]:  # handles of hooks
-    "Of several buckets, have each stepped and sent while the backward pass goes on, where nothing needs them all."
-    if len(self.buckets) == 1 or self._gradients.needs_all or self._machine or self.cfg.correct_noise:
-        return []
-    hooks = [(p, partial(self._on_gradient, bucket)) for bucket in self.buckets for p in bucket.params]
-    return [p.register_post_accumulate_grad_hook(hook) for p, hook in hooks]
-
-
-@patch
-@torch.no_grad()
-def _on_gradient(self: Gossip, bucket: Bucket, weight: Tensor) -> None:
-    "Step every bucket that is complete, in the same order on all workers."
-    if self._accumulating or self._together:
-        return
-    bucket.missing -= 1
-    while self._next < len(self.buckets) and not self.buckets[self._next].missing:
-        self._step(self.buckets[self._next])
-        self._next += 1
-
-# %% ../../nbs/algorithms/gossip.ipynb #a73d6d4c
-@patch(as_prop=True)
-def lr(self: Gossip) -> float:
-    return float(self.buckets[0].scheduler.get_last_lr()[0])
-
-
-@patch(as_prop=True)
-def schedules(self: Gossip) -> list[dict]:
-    return self.engine.schedules
-
-
-@patch(as_prop=True)
-def phases(self: Gossip) -> dict[str, int]:
-    "The phase of each parameter, by its name."
-    return {name: bucket.phase for bucket in self.buckets for name in bucket.names}
-
-
-@patch(as_prop=True)
-def bytes_sent(self: Gossip) -> float:
-    return self.engine.bytes_sent
-
-# %% ../../nbs/algorithms/gossip.ipynb #027da7b8
-@patch
-def begin_messages(self: Gossip) -> None:
-    "Begin the wire's states from the weights of now, which all workers have."
-    self.engine.topology = self.topology
-    for bucket in self.buckets:
-        self.engine.begin_exchanges(bucket, groups=self.groups_of(self.topology, self.engine.workers.model_rank))
-
-
-@patch
-def state_dict(self: Gossip) -> dict:
-    buckets = [bucket.state_dict() for bucket in self.buckets]  # first, for it waits for what is pending
-    state = super(Gossip, self).state_dict() | {"buckets": buckets, "bytes_sent": self.engine.bytes_sent}
-    if self.machines:
-        state["machines"] = list(self.machines)
-    if self.cfg.correct_noise:
-        state["noise"] = self.engine.noise.state_dict()
-    return state
-
-
-@patch
-def load_state_dict(self: Gossip, state: dict) -> None:
-    if self.machines and state["machines"] != list(self.machines):  # all workers see the same
-        before, now = (", ".join(map(str, sizes)) for sizes in (state["machines"], self.machines))
-        raise UserError(
-            f"the run was trained on machines with {before} workers so far, not {now}; "
-            "start as many on each as before, or train in another folder."
-        )
-    super(Gossip, self).load_state_dict(state)
-    for bucket, saved in zip(self.buckets, state["buckets"]):
-        bucket.load_state_dict(saved | {"steps": self.steps})
-    self.engine.bytes_sent = state["bytes_sent"]
-    self.engine.load_noise(state.get("noise"))
-
-
-@patch
-def close(self: Gossip) -> None:
-    for bucket in self.buckets:
-        bucket.wait()
-        if bucket.stream and bucket.stream.pacer:
-            bucket.stream.pacer.close()
-    for hook in self._hooks:  # autograd holds them where Python's garbage collector does not look
-        hook.remove()
-    self.exchange.close()
-    if self._mean:
-        self._mean.close()
-    if self._machine:
-        self._machine.close()

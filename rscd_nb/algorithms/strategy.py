@@ -14,7 +14,6 @@ from functools import partial
 
 import torch
 import torch.distributed as dist
-from fastcore.basics import patch
 from loguru import logger
 from torch import Tensor, nn
 from torch.optim import Optimizer
@@ -314,177 +313,144 @@ class Parallel(_Replica, Renamed):
     def begin_messages(self) -> None:
         "Forget what compression remembers of peers: all workers have the same weights now."
 
-# %% ../../nbs/algorithms/strategy.ipynb #d49f1af2
-@patch
-@contextmanager
-def no_sync(self: Parallel) -> Generator[None]:
-    "Steps inside only add to the gradients, as with DDP: for all micro-batches but the last, forward included."
-    before, self._accumulating = self._accumulating, True
-    try:
-        yield
-    finally:
-        self._accumulating = before
+    @contextmanager
+    def no_sync(self) -> Generator[None]:
+        "Steps inside only add to the gradients, as with DDP: for all micro-batches but the last, forward included."
+        before, self._accumulating = self._accumulating, True
+        try:
+            yield
+        finally:
+            self._accumulating = before
 
+    def micro_batches(
+        self,
+        images: Tensor,  # of one worker, (B, 3, H, W)
+        labels: Tensor,  # (B,)
+        count: int,  # of micro-batches
+    ) -> Generator[tuple[Tensor, Tensor]]:
+        "Split a batch. All parts but the last are yielded inside `no_sync`."
+        parts = list(zip(images.chunk(count), labels.chunk(count)))
+        for number, part in enumerate(parts, 1):
+            with self.no_sync() if number < len(parts) else nullcontext():
+                yield part
 
-@patch
-def micro_batches(
-    self: Parallel,
-    images: Tensor,  # of one worker, (B, 3, H, W)
-    labels: Tensor,  # (B,)
-    count: int,  # of micro-batches
-) -> Generator[tuple[Tensor, Tensor]]:
-    "Split a batch. All parts but the last are yielded inside `no_sync`."
-    parts = list(zip(images.chunk(count), labels.chunk(count)))
-    for number, part in enumerate(parts, 1):
-        with self.no_sync() if number < len(parts) else nullcontext():
-            yield part
-
-
-@patch
-def local_workers(
-    self: Parallel,
-    images: Tensor,  # of this worker, (B, 3, H, W); of all of them, one after the other, if they are simulated
-    labels: Tensor,  # (B,)
-) -> Iterator[tuple["Parallel", Iterable[tuple[Tensor, Tensor]]]]:
-    "Each worker of this process with its micro-batches: one, unless they are simulated."
-    with closing(self.micro_batches(images, labels, self.cfg.accumulate)) as parts:
-        yield self, parts
-    note_progress()
-
-# %% ../../nbs/algorithms/strategy.ipynb #d82bd3fe
-@patch
-def backward(
-    self: Parallel,
-    loss: Tensor,  # of this micro-batch, divided by their number
-) -> None:
-    "The backward pass, with fp16's loss scale. Outside `no_sync`, it counts a step and may communicate."
-    self.steps += not self._accumulating
-    note_progress()
-    (loss * self._gradients.scale).backward()
-    note_progress()
-
-
-@patch
-def is_update_due(self: Parallel) -> bool:
-    "False inside `no_sync`, where more gradients are to come."
-    return not self._accumulating
-
-
-@patch
-def finish(self: Parallel) -> None:
-    "The rest of a step, when all its gradients are there."
-    raise NotImplementedError
-
-
-@patch
-def batch_loss(
-    self: Parallel,
-    losses: Sequence[Tensor],  # of a step's micro-batches, as given to `backward`
-) -> Tensor:  # nats, on the device
-    "The mean loss of a step's images."
-    return sum(losses, torch.zeros((), device=losses[0].device))
-
-
-@patch
-def use_criteria(
-    self: Parallel,
-    criteria: Sequence[Criterion],  # one for each worker in this process: one, unless they are simulated
-) -> None:
-    "Train on these losses from now on."
-    (self.criterion,) = criteria
-
-# %% ../../nbs/algorithms/strategy.ipynb #42125f0c
-@patch
-def step(
-    self: Parallel,
-    loss: Tensor,  # of this micro-batch, divided by their number
-) -> None:
-    "Backward, communicate, update, schedule; inside `no_sync`, backward alone."
-    self.backward(loss)
-    if self.is_update_due():
-        self.finish()
+    def local_workers(
+        self,
+        images: Tensor,  # of this worker, (B, 3, H, W); of all of them, one after the other, if they are simulated
+        labels: Tensor,  # (B,)
+    ) -> Iterator[tuple["Parallel", Iterable[tuple[Tensor, Tensor]]]]:
+        "Each worker of this process with its micro-batches: one, unless they are simulated."
+        with closing(self.micro_batches(images, labels, self.cfg.accumulate)) as parts:
+            yield self, parts
         note_progress()
 
+    def backward(
+        self,
+        loss: Tensor,  # of this micro-batch, divided by their number
+    ) -> None:
+        "The backward pass, with fp16's loss scale. Outside `no_sync`, it counts a step and may communicate."
+        self.steps += not self._accumulating
+        note_progress()
+        (loss * self._gradients.scale).backward()
+        note_progress()
 
-@patch
-def train_batch(
-    self: Parallel,
-    images: Tensor,  # of this worker, (B, 3, H, W); of all of them, one after the other, if they are simulated
-    labels: Tensor,  # (B,)
-) -> Tensor:  # nats, on the device
-    "One step on a batch, in `accumulate` micro-batches; its mean loss."
-    with closing(self.micro_batches(images, labels, self.cfg.accumulate)) as parts:
-        return self.batch_loss([self._micro_step(*part) for part in parts])
+    def is_update_due(self) -> bool:
+        "False inside `no_sync`, where more gradients are to come."
+        return not self._accumulating
 
+    def finish(self) -> None:
+        "The rest of a step, when all its gradients are there."
+        raise NotImplementedError
 
-@patch
-def _micro_step(self: Parallel, images: Tensor, labels: Tensor) -> Tensor:
-    loss = self.criterion(self(images), labels) / self.cfg.accumulate
-    self.step(loss)
-    return loss.detach()
+    def batch_loss(
+        self,
+        losses: Sequence[Tensor],  # of a step's micro-batches, as given to `backward`
+    ) -> Tensor:  # nats, on the device
+        "The mean loss of a step's images."
+        return sum(losses, torch.zeros((), device=losses[0].device))
 
+    def use_criteria(
+        self,
+        criteria: Sequence[Criterion],  # one for each worker in this process: one, unless they are simulated
+    ) -> None:
+        "Train on these losses from now on."
+        (self.criterion,) = criteria
 
-@patch(as_prop=True)
-def has_custom_step(self: Parallel) -> bool:
-    "True if `step` or `train_batch` is overridden."
-    step, train_batch = (getattr(method, "__func__", None) for method in (self.step, self.train_batch))
-    return step is not Parallel.step or train_batch is not Parallel.train_batch
+    def step(
+        self,
+        loss: Tensor,  # of this micro-batch, divided by their number
+    ) -> None:
+        "Backward, communicate, update, schedule; inside `no_sync`, backward alone."
+        self.backward(loss)
+        if self.is_update_due():
+            self.finish()
+            note_progress()
 
-# %% ../../nbs/algorithms/strategy.ipynb #928cc48e
-@patch
-def averaged(
-    self: Parallel,
-    batches: Iterable[Tensor] = (),  # this worker's images for BatchNorm; none: the mean of workers' statistics
-) -> nn.Module:  # in evaluation mode; overwritten by the next call, and training goes on untouched
-    "The mean of the workers' models, BatchNorm recalibrated: the model that is scored and saved."
-    self.end_overlap()
-    self.finish_pending()
-    if self._scored is None:
-        self._scored = copy_of(self.model)
-    states = [model.state_dict() for model in self.models]
-    mean = {k: local_mean(s[k] for s in states) if t.is_floating_point() else t for k, t in states[0].items()}
-    floating = [t for t in mean.values() if t.is_floating_point()]
-    if self.weight_in_mean != 1:
-        torch._foreach_mul_(floating, self.weight_in_mean)
-    average_(floating)
-    self._scored.load_state_dict(mean)
-    recalibrate_batchnorm(self._scored, batches)
-    return self._scored.eval()
+    def train_batch(
+        self,
+        images: Tensor,  # of this worker, (B, 3, H, W); of all of them, one after the other, if they are simulated
+        labels: Tensor,  # (B,)
+    ) -> Tensor:  # nats, on the device
+        "One step on a batch, in `accumulate` micro-batches; its mean loss."
+        with closing(self.micro_batches(images, labels, self.cfg.accumulate)) as parts:
+            return self.batch_loss([self._micro_step(*part) for part in parts])
 
+    def _micro_step(self, images: Tensor, labels: Tensor) -> Tensor:
+        loss = self.criterion(self(images), labels) / self.cfg.accumulate
+        self.step(loss)
+        return loss.detach()
 
-@patch
-def take_statistics(
-    self: Parallel,
-    model: nn.Module,  # of the same architecture
-) -> None:
-    "Give BatchNorm of all workers in this process the running statistics of a model."
-    for mine in self.models:
-        copy_statistics(model, mine)
+    @property
+    def has_custom_step(self) -> bool:
+        "True if `step` or `train_batch` is overridden."
+        step, train_batch = (getattr(method, "__func__", None) for method in (self.step, self.train_batch))
+        return step is not Parallel.step or train_batch is not Parallel.train_batch
 
-# %% ../../nbs/algorithms/strategy.ipynb #f9c2b56c
-@patch
-def state_dict(self: Parallel) -> dict:
-    "All state of this worker that the next step depends on."
-    model, scale = self.model.state_dict(), self._gradients.state_dict()
-    return {"strategy": self.cfg.strategy, "steps": self.steps, "model": model, "loss_scale": scale}
+    def averaged(
+        self,
+        batches: Iterable[Tensor] = (),  # this worker's images for BatchNorm; none: the mean of workers' statistics
+    ) -> nn.Module:  # in evaluation mode; overwritten by the next call, and training goes on untouched
+        "The mean of the workers' models, BatchNorm recalibrated: the model that is scored and saved."
+        self.end_overlap()
+        self.finish_pending()
+        if self._scored is None:
+            self._scored = copy_of(self.model)
+        states = [model.state_dict() for model in self.models]
+        mean = {k: local_mean(s[k] for s in states) if t.is_floating_point() else t for k, t in states[0].items()}
+        floating = [t for t in mean.values() if t.is_floating_point()]
+        if self.weight_in_mean != 1:
+            torch._foreach_mul_(floating, self.weight_in_mean)
+        average_(floating)
+        self._scored.load_state_dict(mean)
+        recalibrate_batchnorm(self._scored, batches)
+        return self._scored.eval()
 
+    def take_statistics(
+        self,
+        model: nn.Module,  # of the same architecture
+    ) -> None:
+        "Give BatchNorm of all workers in this process the running statistics of a model."
+        for mine in self.models:
+            copy_statistics(model, mine)
 
-@patch
-def load_state_dict(
-    self: Parallel,
-    state: dict,  # what `state_dict` gave on the same rank
-) -> None:  # raises UserError
-    "Go on from a saved state: the next step is then, bit for bit, the one that would have followed."
-    if os.path.basename(state["strategy"]) != os.path.basename(self.cfg.strategy):
-        raise UserError(
-            f"the checkpoint was saved by {state['strategy']}, but the run uses {self.cfg.strategy}; "
-            "give the run a folder of its own."
-        )
-    self.steps = state["steps"]
-    self._gradients.load_state_dict(state["loss_scale"])
-    self.model.load_state_dict(state["model"])
+    def state_dict(self) -> dict:
+        "All state of this worker that the next step depends on."
+        model, scale = self.model.state_dict(), self._gradients.state_dict()
+        return {"strategy": self.cfg.strategy, "steps": self.steps, "model": model, "loss_scale": scale}
 
+    def load_state_dict(
+        self,
+        state: dict,  # what `state_dict` gave on the same rank
+    ) -> None:  # raises UserError
+        "Go on from a saved state: the next step is then, bit for bit, the one that would have followed."
+        if os.path.basename(state["strategy"]) != os.path.basename(self.cfg.strategy):
+            raise UserError(
+                f"the checkpoint was saved by {state['strategy']}, but the run uses {self.cfg.strategy}; "
+                "give the run a folder of its own."
+            )
+        self.steps = state["steps"]
+        self._gradients.load_state_dict(state["loss_scale"])
+        self.model.load_state_dict(state["model"])
 
-@patch
-def close(self: Parallel) -> None:
-    "Wait for pending exchanges; no step may follow."
+    def close(self) -> None:
+        "Wait for pending exchanges; no step may follow."

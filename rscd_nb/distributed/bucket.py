@@ -14,7 +14,6 @@ from contextlib import ExitStack, contextmanager
 from typing import Any, Protocol, TypeVar
 
 import torch
-from fastcore.basics import patch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_leaves
@@ -222,147 +221,126 @@ class GossipBucket(FlatParameters, Renamed):
         groups = list(self.wire_state) if groups is None else groups
         self.wire_state = {g: self.wire.initial_state(start, len(g), seed=group_seed(g)) for g in groups}
 
+    def mix(
+        self,
+        rank: int,  # of this worker
+    ) -> None:
+        "Same as `engine.mix_weights`."
+        from rscd_nb.distributed.engine import mix_weights
+
+        mix_weights(self, rank)
+
+    def send(
+        self,
+        exchange: Exchange | MemoryExchange,  # the transport
+        topology: Topology,  # names the group of the next round
+        rank: int,  # of this worker
+    ) -> int:  # bytes
+        "Same as `engine.send_weights`."
+        from rscd_nb.distributed.engine import send_weights
+
+        return send_weights(self, exchange, topology, rank)
+
+    def encode(
+        self,
+        group: tuple[int, ...],  # of two or more
+        rank: int,  # of this worker
+    ) -> Tensor:
+        "The message of the weights for a group, in the memory of the previous one."
+        message = self.wire.encode(self.flat, self.wire_state[group], group.index(rank), self.send_buffer)
+        if message is self.flat and self.may_change:
+            message = torch.empty_like(self.flat) if self.send_buffer is None else self.send_buffer
+            message.copy_(self.flat)
+        if len(group) == 2:  # an exchange of a larger group keeps its own
+            # fp32 may send the weights themselves: they change only after `mix` has waited
+            self.send_buffer = None if message is self.flat else message
+        return message
+
+    @property
+    def in_flight(self) -> list[Pending]:
+        "The exchanges that have been started and not mixed."
+        own = self.stream.exchanges() if self.stream else [self.pending]
+        return [pending for pending in (*own, self.moment.pending if self.moment else None) if pending]
+
+    def wait(self) -> None:
+        "Wait for the exchanges in flight; later steps mix them."
+        for pending in self.in_flight:
+            pending.wait()
+
+    def note_weights(self) -> None:
+        "Bring the flat tensor up to date, and remember the weights as they are now."
+        self.read_weights()
+        if self.may_change:
+            self._changes = self._changes or ChangeDetector(self.params, self.flat, self._starts)
+            self._changes.note(not self._copied)
+
+    def is_changed(
+        self,
+        is_training: bool,  # whether the next step computes already
+    ) -> bool:
+        "Tell whether somebody has changed weights since then."
+        step = self.steps if is_training else None
+        return self._changes is not None and self._changes.is_changed(not self._copied, step)
+
+    def state_dict(self) -> dict:
+        "All state of the bucket but its weights, which are the model's."
+        self.wait()
+        return {
+            "names": self.names,
+            "rounds": self.rounds,
+            "steps": self.steps,
+            "rounds_left": self.rounds_left,
+            "padding": self.flat[self.padding],
+            "flat": self.flat if self._copied else None,
+            "wire": [[list(group), state] for group, state in self.wire_state.items()],
+            "pending": saved_exchange(self.pending),
+            "moment": self.moment and saved_exchange(self.moment.pending),
+            "memory": self.memory,
+            "is_sent_late": self.is_sent_late,
+            "stream": self.stream and self.stream.state_dict(),
+        }
+
+    def load_state_dict(
+        self,
+        state: dict,  # by `state_dict`
+    ) -> None:
+        "Go on from a saved state."
+        if bool(self.stream) != bool(state.get("stream")):
+            raise UserError(
+                f"the gossip state was saved {'without' if self.stream else 'with'} streaming (sync_every='auto', "
+                "overlap or an outer step); resume with the same options, or load only the model and the optimizer."
+            )
+        if self.stream:
+            self.wait()
+        self.rounds, self.steps = state["rounds"], state.get("steps", 0)
+        self.rounds_left = state.get("rounds_left", 0)
+        self.sent_in = self.steps if self.rounds_left else 0
+        self.flat[self.padding] = state["padding"].to(self.flat.device)
+        if state.get("flat") is not None:
+            self.flat.copy_(state["flat"])
+        self.wire_state = {tuple(group): self._here(tensors) for group, tensors in state["wire"]}
+        self.pending = self._exchange_again(state["pending"])
+        if self.moment:
+            self.moment.pending = self._exchange_again(state.get("moment"))
+        self.memory = {name: t.to(self.flat.device) for name, t in state.get("memory", {}).items()}
+        self.is_sent_late = state.get("is_sent_late", False)
+        if self.stream:
+            self.stream.load_state_dict(state["stream"], self.steps, self.flat.device)
+
+    def _here(self, tensors: list[Tensor]) -> list[Tensor]:
+        "Saved tensors on the bucket's device; what has no dimension is a count for the CPU."
+        return [t.to(self.flat.device) if t.ndim else t for t in tensors]
+
+    def _exchange_again(self, saved: list | None) -> Pending | None:
+        "An exchange from what `saved_exchange` kept of it."
+        return Pending(tuple(saved[0]), self._here(saved[1])) if saved else None
+
 
 def saved_exchange(
     pending: Pending | None,  # waited for
 ) -> list | None:  # its group and messages
     "The part of an exchange that a checkpoint keeps."
     return [list(pending.group), pending.messages] if pending else None
-
-# %% ../../nbs/distributed/bucket.ipynb #c98a6c4d
-@patch
-def mix(
-    self: GossipBucket,
-    rank: int,  # of this worker
-) -> None:
-    "Same as `engine.mix_weights`."
-    from rscd_nb.distributed.engine import mix_weights
-
-    mix_weights(self, rank)
-
-
-@patch
-def send(
-    self: GossipBucket,
-    exchange: Exchange | MemoryExchange,  # the transport
-    topology: Topology,  # names the group of the next round
-    rank: int,  # of this worker
-) -> int:  # bytes
-    "Same as `engine.send_weights`."
-    from rscd_nb.distributed.engine import send_weights
-
-    return send_weights(self, exchange, topology, rank)
-
-
-@patch
-def encode(
-    self: GossipBucket,
-    group: tuple[int, ...],  # of two or more
-    rank: int,  # of this worker
-) -> Tensor:
-    "The message of the weights for a group, in the memory of the previous one."
-    message = self.wire.encode(self.flat, self.wire_state[group], group.index(rank), self.send_buffer)
-    if message is self.flat and self.may_change:
-        message = torch.empty_like(self.flat) if self.send_buffer is None else self.send_buffer
-        message.copy_(self.flat)
-    if len(group) == 2:  # an exchange of a larger group keeps its own
-        # fp32 may send the weights themselves: they change only after `mix` has waited
-        self.send_buffer = None if message is self.flat else message
-    return message
-
-
-@patch(as_prop=True)
-def in_flight(self: GossipBucket) -> list[Pending]:
-    "The exchanges that have been started and not mixed."
-    own = self.stream.exchanges() if self.stream else [self.pending]
-    return [pending for pending in (*own, self.moment.pending if self.moment else None) if pending]
-
-
-@patch
-def wait(self: GossipBucket) -> None:
-    "Wait for the exchanges in flight; later steps mix them."
-    for pending in self.in_flight:
-        pending.wait()
-
-
-@patch
-def note_weights(self: GossipBucket) -> None:
-    "Bring the flat tensor up to date, and remember the weights as they are now."
-    self.read_weights()
-    if self.may_change:
-        self._changes = self._changes or ChangeDetector(self.params, self.flat, self._starts)
-        self._changes.note(not self._copied)
-
-
-@patch
-def is_changed(
-    self: GossipBucket,
-    is_training: bool,  # whether the next step computes already
-) -> bool:
-    "Tell whether somebody has changed weights since then."
-    step = self.steps if is_training else None
-    return self._changes is not None and self._changes.is_changed(not self._copied, step)
-
-# %% ../../nbs/distributed/bucket.ipynb #540aca8d
-@patch
-def state_dict(self: GossipBucket) -> dict:
-    "All state of the bucket but its weights, which are the model's."
-    self.wait()
-    return {
-        "names": self.names,
-        "rounds": self.rounds,
-        "steps": self.steps,
-        "rounds_left": self.rounds_left,
-        "padding": self.flat[self.padding],
-        "flat": self.flat if self._copied else None,
-        "wire": [[list(group), state] for group, state in self.wire_state.items()],
-        "pending": saved_exchange(self.pending),
-        "moment": self.moment and saved_exchange(self.moment.pending),
-        "memory": self.memory,
-        "is_sent_late": self.is_sent_late,
-        "stream": self.stream and self.stream.state_dict(),
-    }
-
-
-@patch
-def load_state_dict(
-    self: GossipBucket,
-    state: dict,  # by `state_dict`
-) -> None:
-    "Go on from a saved state."
-    if bool(self.stream) != bool(state.get("stream")):
-        raise UserError(
-            f"the gossip state was saved {'without' if self.stream else 'with'} streaming (sync_every='auto', "
-            "overlap or an outer step); resume with the same options, or load only the model and the optimizer."
-        )
-    if self.stream:
-        self.wait()
-    self.rounds, self.steps = state["rounds"], state.get("steps", 0)
-    self.rounds_left = state.get("rounds_left", 0)
-    self.sent_in = self.steps if self.rounds_left else 0
-    self.flat[self.padding] = state["padding"].to(self.flat.device)
-    if state.get("flat") is not None:
-        self.flat.copy_(state["flat"])
-    self.wire_state = {tuple(group): self._here(tensors) for group, tensors in state["wire"]}
-    self.pending = self._exchange_again(state["pending"])
-    if self.moment:
-        self.moment.pending = self._exchange_again(state.get("moment"))
-    self.memory = {name: t.to(self.flat.device) for name, t in state.get("memory", {}).items()}
-    self.is_sent_late = state.get("is_sent_late", False)
-    if self.stream:
-        self.stream.load_state_dict(state["stream"], self.steps, self.flat.device)
-
-
-@patch
-def _here(self: GossipBucket, tensors: list[Tensor]) -> list[Tensor]:
-    "Saved tensors on the bucket's device; what has no dimension is a count for the CPU."
-    return [t.to(self.flat.device) if t.ndim else t for t in tensors]
-
-
-@patch
-def _exchange_again(self: GossipBucket, saved: list | None) -> Pending | None:
-    "An exchange from what `saved_exchange` kept of it."
-    return Pending(tuple(saved[0]), self._here(saved[1])) if saved else None
 
 # %% ../../nbs/distributed/bucket.ipynb #3c896924
 _Item = TypeVar("_Item")

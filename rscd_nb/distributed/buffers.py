@@ -16,7 +16,6 @@ from functools import partial
 from typing import Any
 
 import torch
-from fastcore.basics import patch
 from loguru import logger
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm, _NormBase
@@ -81,86 +80,76 @@ class Buffers:
         if self.are_watched:
             self._seen = self._state()
 
-# %% ../../nbs/distributed/buffers.ipynb #98c7c1d3
-@patch
-def exchange(
-    self: Buffers,
-    passes: int,  # backward passes of this worker so far
-    is_due: bool = False,  # whether to look in any case
-) -> None:
-    "Tell the others what the loop has changed on rank 0, or look for it."
-    if not self.are_watched:
-        return
-    if self.workers.rank == 0:
-        self._tell(passes)
-        return
-    self._passes += 1
-    if is_due or self._passes >= _PASSES or time.monotonic() - self._asked > self._cost / _SHARE:
-        self._passes, began = 0, time.monotonic()
-        self._read()
-        self._asked = time.monotonic()
-        self._cost = min(self._cost, self._asked - began)
-    while self._waiting and self._waiting[0][0] <= passes:  # rank 0 may be some steps ahead
-        self._take(*self._waiting.pop(0)[1:])
+    def exchange(
+        self,
+        passes: int,  # backward passes of this worker so far
+        is_due: bool = False,  # whether to look in any case
+    ) -> None:
+        "Tell the others what the loop has changed on rank 0, or look for it."
+        if not self.are_watched:
+            return
+        if self.workers.rank == 0:
+            self._tell(passes)
+            return
+        self._passes += 1
+        if is_due or self._passes >= _PASSES or time.monotonic() - self._asked > self._cost / _SHARE:
+            self._passes, began = 0, time.monotonic()
+            self._read()
+            self._asked = time.monotonic()
+            self._cost = min(self._cost, self._asked - began)
+        while self._waiting and self._waiting[0][0] <= passes:  # rank 0 may be some steps ahead
+            self._take(*self._waiting.pop(0)[1:])
 
+    def _tell(self, passes: int) -> None:
+        "Write down the buffers that the loop has changed, over their earlier values."
+        store: Any = self.workers.store
+        before, self._seen = self._seen, self._state()
+        for k, (buffers, name) in enumerate(self._places):
+            if before[k] != self._seen[k] and (buffer := buffers.get(name)) is not None:
+                number = self._changes.get(str(k), (0, 0))[0] + 1
+                torch.save([passes, buffer.detach().cpu().clone()], file := io.BytesIO())
+                file.seek(0)
+                parts = list(iter(partial(file.read, _PART), b""))
+                self._changes[str(k)] = number, len(parts)
+                for key, part in zip(_keys(k, len(parts)), parts):
+                    store.set(key, number.to_bytes(8, "big") + part)
+                store.set("buffers", json.dumps(self._changes))
 
-@patch
-def _tell(self: Buffers, passes: int) -> None:
-    "Write down the buffers that the loop has changed, over their earlier values."
-    store: Any = self.workers.store
-    before, self._seen = self._seen, self._state()
-    for k, (buffers, name) in enumerate(self._places):
-        if before[k] != self._seen[k] and (buffer := buffers.get(name)) is not None:
-            number = self._changes.get(str(k), (0, 0))[0] + 1
-            torch.save([passes, buffer.detach().cpu().clone()], file := io.BytesIO())
-            file.seek(0)
-            parts = list(iter(partial(file.read, _PART), b""))
-            self._changes[str(k)] = number, len(parts)
-            for key, part in zip(_keys(k, len(parts)), parts):
-                store.set(key, number.to_bytes(8, "big") + part)
-            store.set("buffers", json.dumps(self._changes))
+    def _read(self) -> None:
+        "Fetch the buffers that rank 0 has changed since the last time."
+        store: Any = self.workers.store
+        written = json.loads(store.get("buffers")) if store.check(["buffers"]) else {}
+        for k, (number, count) in written.items():
+            if number > self._changes.get(k, (0, 0))[0]:
+                parts = store.multi_get(_keys(k, count))
+                if len({part[:8] for part in parts}) == 1:  # else rank 0 is writing the next change
+                    self._changes[k] = int.from_bytes(parts[0][:8], "big"), count
+                    passes, value = torch.load(io.BytesIO(b"".join(part[8:] for part in parts)), weights_only=True)
+                    self._waiting.append((passes, int(k), value))
+        self._waiting.sort(key=lambda change: change[0])
 
+    @torch.no_grad()
+    def _take(self, k: int, value: Tensor) -> None:
+        "Have the value of a change."
+        buffers, name = self._places[k]
+        if (mine := buffers[name]) is not None and mine.shape == value.shape:
+            mine.copy_(value)
+        else:
+            buffers[name] = value.to(self.workers.device)
 
-@patch
-def _read(self: Buffers) -> None:
-    "Fetch the buffers that rank 0 has changed since the last time."
-    store: Any = self.workers.store
-    written = json.loads(store.get("buffers")) if store.check(["buffers"]) else {}
-    for k, (number, count) in written.items():
-        if number > self._changes.get(k, (0, 0))[0]:
-            parts = store.multi_get(_keys(k, count))
-            if len({part[:8] for part in parts}) == 1:  # else rank 0 is writing the next change
-                self._changes[k] = int.from_bytes(parts[0][:8], "big"), count
-                passes, value = torch.load(io.BytesIO(b"".join(part[8:] for part in parts)), weights_only=True)
-                self._waiting.append((passes, int(k), value))
-    self._waiting.sort(key=lambda change: change[0])
-
-
-@patch
-@torch.no_grad()
-def _take(self: Buffers, k: int, value: Tensor) -> None:
-    "Have the value of a change."
-    buffers, name = self._places[k]
-    if (mine := buffers[name]) is not None and mine.shape == value.shape:
-        mine.copy_(value)
-    else:
-        buffers[name] = value.to(self.workers.device)
-
-
-@patch
-@torch.no_grad()
-def broadcast(self: Buffers) -> None:
-    "Have all buffers of rank 0, as with DDP."
-    if not self.are_shared:
-        return
-    alike: defaultdict[torch.dtype, list[Tensor]] = defaultdict(list)
-    for buffer in shared_buffers(self.module).values():
-        alike[buffer.dtype].append(buffer)
-    for buffers in alike.values():
-        flat = torch.cat([buffer.flatten() for buffer in buffers])
-        self.workers.broadcast(flat)
-        values = flat.split([buffer.numel() for buffer in buffers])
-        torch._foreach_copy_(buffers, [value.view_as(buffer) for buffer, value in zip(buffers, values)])
+    @torch.no_grad()
+    def broadcast(self) -> None:
+        "Have all buffers of rank 0, as with DDP."
+        if not self.are_shared:
+            return
+        alike: defaultdict[torch.dtype, list[Tensor]] = defaultdict(list)
+        for buffer in shared_buffers(self.module).values():
+            alike[buffer.dtype].append(buffer)
+        for buffers in alike.values():
+            flat = torch.cat([buffer.flatten() for buffer in buffers])
+            self.workers.broadcast(flat)
+            values = flat.split([buffer.numel() for buffer in buffers])
+            torch._foreach_copy_(buffers, [value.view_as(buffer) for buffer, value in zip(buffers, values)])
 
 # %% ../../nbs/distributed/buffers.ipynb #f6fdcd8e
 def running_norms(

@@ -14,7 +14,6 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from fastcore.basics import patch
 from torch import Tensor, nn
 from torch.profiler import record_function
 
@@ -337,113 +336,95 @@ class GradientMean:
         workers, exact = dist.get_world_size(self.group), sum(p.nbytes for one in self._exact for p in one.params)
         return exact * 2 * (workers - 1) / workers + (self._compressed.bytes if self._compressed else 0)
 
-# %% ../../nbs/distributed/collectives.ipynb #32d1b9f7
-@patch
-def before_forward(
-    self: GradientMean,
-    is_on: bool,  # whether the next backward pass averages
-) -> None:
-    "Forget a backward pass that an error has ended."
-    self.is_on = is_on
-    if backward_pass_number() == -1:  # no recomputation in the middle of a backward pass
+    def before_forward(
+        self,
+        is_on: bool,  # whether the next backward pass averages
+    ) -> None:
+        "Forget a backward pass that an error has ended."
+        self.is_on = is_on
+        if backward_pass_number() == -1:  # no recomputation in the middle of a backward pass
+            self._next = None
+
+    @torch.no_grad()
+    def _ready(self, k: int, place: int) -> None:
+        "Note a gradient, and send the buckets that are complete."
+        if not self.is_on:
+            return
+        if self._next is None:
+            self._next = 0
+            for bucket in self.buckets:
+                bucket.begin()
+            after_backward(self._finish)
+        if place not in self.buckets[k].missing:
+            raise UserError(
+                "a weight got its gradient twice in one backward pass, and workers of a machine average it once; "
+                "pass use_reentrant=False to torch.utils.checkpoint."
+            )
+        if not self._compressed:  # else the bucket waits for the next hook: autograd still holds this gradient's memory
+            self.buckets[k].missing.remove(place)
+        may_send = self.overlaps and self._knows_sparse
+        while may_send and self._next < len(self.buckets) and not self.buckets[self._next].missing:
+            self._send(self._next)
+            self._next += 1
+        self.buckets[k].missing.discard(place)
+
+    def _send(self, k: int) -> None:
+        if k == 0 and self._compressed:
+            self._compressed.begin()
+        self.buckets[k].send(self.group)
+
+    def _find_sparse(self) -> None:
+        "Keep the gradients exact that are sparse on any worker."
+        mine = [p.grad is not None and p.grad.is_sparse for p in self.params]
+        counts = torch.tensor(mine, dtype=torch.float32, device=self.params[0].device)
+        dist.all_reduce(counts, group=self.group)
+        self._knows_sparse = True
+        if sparse := [place for place, count in enumerate(counts.tolist()) if count]:
+            self._plan(sparse)
+            for bucket in self.buckets:
+                bucket.begin()
+
+    @torch.no_grad()
+    def _finish(self) -> None:
+        "Send the rest, and have the means."
+        if not self._knows_sparse:
+            self._find_sparse()
+        for k in range(self._next or 0, len(self.buckets)):
+            self._send(k)
         self._next = None
+        if self._compressed:
+            self._compressed.receive()
+        for bucket in self._exact:
+            bucket.receive()
 
-
-@patch
-@torch.no_grad()
-def _ready(self: GradientMean, k: int, place: int) -> None:
-    "Note a gradient, and send the buckets that are complete."
-    if not self.is_on:
-        return
-    if self._next is None:
+    @torch.no_grad()
+    def average(self) -> None:
+        "Average the gradients that are there now."
+        for bucket in self.buckets:
+            bucket.begin()
         self._next = 0
-        for bucket in self.buckets:
-            bucket.begin()
-        after_backward(self._finish)
-    if place not in self.buckets[k].missing:
-        raise UserError(
-            "a weight got its gradient twice in one backward pass, and workers of a machine average it once; "
-            "pass use_reentrant=False to torch.utils.checkpoint."
-        )
-    if not self._compressed:  # else the bucket waits for the next hook: autograd still holds this gradient's memory
-        self.buckets[k].missing.remove(place)
-    may_send = self.overlaps and self._knows_sparse
-    while may_send and self._next < len(self.buckets) and not self.buckets[self._next].missing:
-        self._send(self._next)
-        self._next += 1
-    self.buckets[k].missing.discard(place)
+        self._finish()
 
+    def state_dict(self) -> dict[str, Any]:
+        "This worker's error feedback; empty if there is none."
+        if not (self._compressed and self._knows_sparse):
+            return {}
+        return {"sparse": self._sparse} | self._compressed.reducer.state_dict()
 
-@patch
-def _send(self: GradientMean, k: int) -> None:
-    if k == 0 and self._compressed:
-        self._compressed.begin()
-    self.buckets[k].send(self.group)
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        "Resume from `state_dict` of a mean with the same parameters and compression. All workers call it, or none."
+        if not state:
+            return
+        if list(state["sparse"]) != self._sparse:
+            self._plan(list(state["sparse"]))
+        self._knows_sparse = True
+        if self._compressed:
+            self._compressed.reducer.load_state_dict(state)
 
-
-@patch
-def _find_sparse(self: GradientMean) -> None:
-    "Keep the gradients exact that are sparse on any worker."
-    mine = [p.grad is not None and p.grad.is_sparse for p in self.params]
-    counts = torch.tensor(mine, dtype=torch.float32, device=self.params[0].device)
-    dist.all_reduce(counts, group=self.group)
-    self._knows_sparse = True
-    if sparse := [place for place, count in enumerate(counts.tolist()) if count]:
-        self._plan(sparse)
-        for bucket in self.buckets:
-            bucket.begin()
-
-
-@patch
-@torch.no_grad()
-def _finish(self: GradientMean) -> None:
-    "Send the rest, and have the means."
-    if not self._knows_sparse:
-        self._find_sparse()
-    for k in range(self._next or 0, len(self.buckets)):
-        self._send(k)
-    self._next = None
-    if self._compressed:
-        self._compressed.receive()
-    for bucket in self._exact:
-        bucket.receive()
-
-
-@patch
-@torch.no_grad()
-def average(self: GradientMean) -> None:
-    "Average the gradients that are there now."
-    for bucket in self.buckets:
-        bucket.begin()
-    self._next = 0
-    self._finish()
-
-# %% ../../nbs/distributed/collectives.ipynb #7ec50755
-@patch
-def state_dict(self: GradientMean) -> dict[str, Any]:
-    "This worker's error feedback; empty if there is none."
-    if not (self._compressed and self._knows_sparse):
-        return {}
-    return {"sparse": self._sparse} | self._compressed.reducer.state_dict()
-
-
-@patch
-def load_state_dict(self: GradientMean, state: Mapping[str, Any]) -> None:
-    "Resume from `state_dict` of a mean with the same parameters and compression. All workers call it, or none."
-    if not state:
-        return
-    if list(state["sparse"]) != self._sparse:
-        self._plan(list(state["sparse"]))
-    self._knows_sparse = True
-    if self._compressed:
-        self._compressed.reducer.load_state_dict(state)
-
-
-@patch
-def close(self: GradientMean) -> None:
-    "Leave the gradients alone from now on."
-    for hook in self._hooks:
-        hook.remove()
+    def close(self) -> None:
+        "Leave the gradients alone from now on."
+        for hook in self._hooks:
+            hook.remove()
 
 # %% ../../nbs/distributed/collectives.ipynb #112b1d87
 class BackwardPasses:

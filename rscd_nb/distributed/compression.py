@@ -18,7 +18,6 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import torch
-from fastcore.basics import patch
 from torch import Tensor, nn
 
 from ..core import UserError, find
@@ -328,52 +327,46 @@ class Quantized(Wire):
             x, rows = total[at], _blocks(at)
             self._take(x, nothing[: len(x)], carried[: len(x)].zero_(), codes[rows], scales[rows], share)
 
-# %% ../../nbs/distributed/compression.ipynb #390a458e
-@patch
-def encode_in_operations(
-    self: Quantized,
-    x: Tensor,  # (size,) float32
-    known: Tensor,  # the group's copy of x; changed in place
-    codes: Tensor,  # written: bytes
-    scales: Tensor,  # written: a bf16 for each block
-) -> None:
-    "Encode with tensor operations, as on a GPU."
-    change = (x - known).view(-1, BLOCK)
-    scales.copy_(self.scale(change))
-    scale = _positive(scales)
-    self.snap(change.div_(scale))
-    known.view(-1, BLOCK).addcmul_(change, scale)
-    packed = change.add_(self.middle)
-    for shift in (4, 2, 1):  # fold the upper half of a block into the high bits of the lower half
-        if shift >= self.bits:
-            low, high = packed.chunk(2, dim=1)
-            packed = low.add_(high, alpha=2**shift)
-    codes.copy_(packed)
+    def encode_in_operations(
+        self,
+        x: Tensor,  # (size,) float32
+        known: Tensor,  # the group's copy of x; changed in place
+        codes: Tensor,  # written: bytes
+        scales: Tensor,  # written: a bf16 for each block
+    ) -> None:
+        "Encode with tensor operations, as on a GPU."
+        change = (x - known).view(-1, BLOCK)
+        scales.copy_(self.scale(change))
+        scale = _positive(scales)
+        self.snap(change.div_(scale))
+        known.view(-1, BLOCK).addcmul_(change, scale)
+        packed = change.add_(self.middle)
+        for shift in (4, 2, 1):  # fold the upper half of a block into the high bits of the lower half
+            if shift >= self.bits:
+                low, high = packed.chunk(2, dim=1)
+                packed = low.add_(high, alpha=2**shift)
+        codes.copy_(packed)
 
+    def _values(self, codes: Tensor) -> Tensor:  # (blocks, bytes) uint8 -> (blocks, BLOCK) float32
+        "What codes stand for, in units of their scale."
+        if self.bits < 8:
+            codes = (codes[:, None] >> _shifts(self.bits, codes.device)).bitwise_and_(2**self.bits - 1)
+        codes = codes.reshape(-1, BLOCK)
+        return torch.sub(codes, self.middle, out=torch.empty_like(codes, dtype=torch.float32))
 
-@patch
-def _values(self: Quantized, codes: Tensor) -> Tensor:  # (blocks, bytes) uint8 -> (blocks, BLOCK) float32
-    "What codes stand for, in units of their scale."
-    if self.bits < 8:
-        codes = (codes[:, None] >> _shifts(self.bits, codes.device)).bitwise_and_(2**self.bits - 1)
-    codes = codes.reshape(-1, BLOCK)
-    return torch.sub(codes, self.middle, out=torch.empty_like(codes, dtype=torch.float32))
-
-
-@patch
-def mix_in_operations(
-    self: Quantized,
-    x: Tensor,  # (size,) float32, changed in place
-    mine: Tensor,  # the group's copy of x
-    theirs: Tensor,  # its copy of the sender's weights; changed in place
-    codes: Tensor,  # of the message: bytes
-    scales: Tensor,  # of the message: a bf16 for each block
-    share: float,  # of the difference to take up
-) -> None:
-    "Mix with tensor operations, as on a GPU."
-    values = self._values(codes)
-    theirs.view(-1, BLOCK).addcmul_(values, _positive(scales))
-    x.add_(torch.sub(theirs, mine, out=values.view(-1)), alpha=share)
+    def mix_in_operations(
+        self,
+        x: Tensor,  # (size,) float32, changed in place
+        mine: Tensor,  # the group's copy of x
+        theirs: Tensor,  # its copy of the sender's weights; changed in place
+        codes: Tensor,  # of the message: bytes
+        scales: Tensor,  # of the message: a bf16 for each block
+        share: float,  # of the difference to take up
+    ) -> None:
+        "Mix with tensor operations, as on a GPU."
+        values = self._values(codes)
+        theirs.view(-1, BLOCK).addcmul_(values, _positive(scales))
+        x.add_(torch.sub(theirs, mine, out=values.view(-1)), alpha=share)
 
 # %% ../../nbs/distributed/compression.ipynb #10af254f
 def _compiled(bits: int, middle: float, levels: int | None) -> _Kernels:

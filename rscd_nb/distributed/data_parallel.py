@@ -18,7 +18,6 @@ from typing import Any, Literal, cast
 
 import torch
 import torch.distributed as dist
-from fastcore.basics import patch
 from torch import nn
 from torch.distributed.algorithms.join import Join, JoinHook
 
@@ -168,257 +167,215 @@ class GossipDataParallel(DDPInterface):
 
     zero_grad = nn.Module.zero_grad  # as of any module
 
-# %% ../../nbs/distributed/data_parallel.ipynb #04221874
-@patch
-def _wrap(self: GossipDataParallel, module: nn.Module, workers: Workers, options: GossipOptions) -> None:
-    "Have a module, and no buckets yet."
-    DDPInterface.__init__(self)
-    kind = StreamEngine if options.streams else self.engine_class
-    self.module, self.engine = module, kind(module, workers, options, algorithm=self)
-    self.device, self.device_ids = workers.device, None
-    self.process_group: Any = workers.process_group
-    self.require_backward_grad_sync = True  # a step taken while it is False exchanges nothing
-    self._eager_before_forward = torch.compiler.disable(type(self)._before_forward)
-    self._eager_after_forward = torch.compiler.disable(LoopMonitor.after_forward)
+    def _wrap(self, module: nn.Module, workers: Workers, options: GossipOptions) -> None:
+        "Have a module, and no buckets yet."
+        DDPInterface.__init__(self)
+        kind = StreamEngine if options.streams else self.engine_class
+        self.module, self.engine = module, kind(module, workers, options, algorithm=self)
+        self.device, self.device_ids = workers.device, None
+        self.process_group: Any = workers.process_group
+        self.require_backward_grad_sync = True  # a step taken while it is False exchanges nothing
+        self._eager_before_forward = torch.compiler.disable(type(self)._before_forward)
+        self._eager_after_forward = torch.compiler.disable(LoopMonitor.after_forward)
 
-
-@patch
-def _meet_workers(
-    self: GossipDataParallel, init_sync: bool, with_buffers: bool
-) -> None:  # raises UserError on all workers
-    "Compare the workers of a script, and begin with the same weights."
-    module, workers, options = self.module, self.engine.workers, self.engine.options
-    workers.places, machines = workers.meet("GossipDataParallel(...)", whereabouts()), None
-    weights, buffers = shared_parameters(module), shared_buffers(module) if init_sync and with_buffers else {}
-    try:
-        check_module(module, self.device, self.process_group, self.device_ids)
-        options.check()
-        machines = self.engine.arrange(workers.places)
-        alike = {"between": options.between} | vars(options)  # causes before what follows from them
-        alike |= {"topology": self.topology.rounds, "workers_per_node": None}
-        for name, p in weights.items():
-            alike[f"the weight {name}"] = f"{tuple(p.shape)} {p.dtype}{'' if p.requires_grad else ' frozen'}"
-        alike |= {f"the buffer {name}": f"{tuple(b.shape)} {b.dtype}" for name, b in buffers.items()}
-    except UserError as e:
-        alike = str(e)
-    with workers.communication():
-        workers.check_alike("GossipDataParallel(...)", alike)
-        if init_sync:
-            workers.synchronize([*weights.values(), *buffers.values()])
-        self.engine.join_machine(machines, are_equal=init_sync)
-
-
-@patch
-def _monitor_loop(self: GossipDataParallel) -> None:
-    self.monitor = LoopMonitor(self)
-    Finalize(self, _finish_exchanges, (self.engine.buckets,), exitpriority=0)  # when unused, or the process ends
-
-# %% ../../nbs/distributed/data_parallel.ipynb #93410dc7
-@patch
-def mix(
-    self: GossipDataParallel,
-    bucket: GossipBucket,  # whose exchange may be pending
-) -> None:
-    "Take in the messages. Of a pair, `bucket.flat += (theirs - mine) / 2`, with both weights as they were sent."
-    self.engine.mix(bucket)
-
-
-@patch
-def update(
-    self: GossipDataParallel,
-    bucket: GossipBucket,  # whose gradients are ready
-) -> None:
-    "A hook before the optimizer's step, empty here: the place to change gradients."
-    self.engine.update(bucket)
-
-
-@patch
-def send(
-    self: GossipDataParallel,
-    bucket: GossipBucket,  # with new weights
-) -> None:
-    "Start an exchange with the peers of the bucket's next round, if its phase has come."
-    self.engine.send(bucket)
-
-
-@patch
-def is_due(
-    self: GossipDataParallel,
-    bucket: GossipBucket,  # any
-) -> bool:
-    "Tell whether a bucket is sent in this step."
-    return self.engine.is_due(bucket)
-
-# %% ../../nbs/distributed/data_parallel.ipynb #1c107796
-@patch
-def forward(self: GossipDataParallel, *args: Any, **kwargs: Any) -> Any:
-    "The module's output."
-    is_layerwise = self._eager_before_forward(self, torch.compiler.is_compiling())
-    if self.device_ids and is_gpu(self.device):
-        args, kwargs = move_inputs((args, kwargs), self.device)
-    if is_layerwise:
-        with self.engine.layer_by_layer():
-            output = self.module(*args, **kwargs)
-    else:
-        output = self.module(*args, **kwargs)
-    if self.monitor.buffers.are_watched or self.monitor.latest_inputs.has_norms:
-        self._eager_after_forward(self.monitor, args, kwargs)
-    return output
-
-
-@patch
-def _before_forward(self: GossipDataParallel, is_compiled: bool) -> bool:  # whether messages are left to the layers
-    "Take in what the forward pass needs."
-    self.monitor.before_forward()
-    may_mix = self.engine.may_wait(self.training) and self.monitor.allows_mixing()
-    return may_mix and self.engine.before_forward(is_compiled)
-
-
-@patch
-def finish_pending(self: GossipDataParallel) -> None:
-    "Take in the messages that an evaluation would. One worker may call it alone."
-    if self.monitor.allows_mixing():
-        self.engine.mix_all(self.engine.arriving())
-
-
-@patch
-@contextmanager
-def no_sync(self: GossipDataParallel) -> Generator[None]:
-    "As in DDP, for accumulating gradients; an optimizer's step inside exchanges nothing."
-    before, self.require_backward_grad_sync = self.require_backward_grad_sync, False
-    try:
-        yield
-    finally:
-        self.require_backward_grad_sync = before
-
-# %% ../../nbs/distributed/data_parallel.ipynb #b9adf998
-@patch
-@contextmanager
-def averaged(
-    self: GossipDataParallel,
-    batches: Iterable[Any] | None = None,  # this worker's, for BatchNorm, as a loader gives them
-) -> Generator["GossipDataParallel"]:
-    """Have the mean of all workers' weights and buffers, to evaluate or to save. All workers enter together.
-
-    The mean gets statistics of BatchNorm of its own, from `batches` or the latest examples of the training."""
-    self.monitor.meet("averaged()")
-    self.engine.end_overlap()
-    self.finish_pending()
-    stepped = {id(p) for bucket in self.engine.buckets for p in bucket.params}
-    weights = [p for p in shared_parameters(self.module).values() if p.requires_grad or id(p) in stepped]
-    with self.monitor.unwatched():
-        tensors = [*weights, *self.monitor.buffers.to_average]  # other weights are alike
-        with self.engine.workers.communication():
-            for bucket in self.engine.buckets:
-                bucket.wait()  # the weights themselves may be on their way
-            own = [t.clone() for t in tensors]
-        was_averaged, self.monitor.is_averaged = self.monitor.is_averaged, True
+    def _meet_workers(self, init_sync: bool, with_buffers: bool) -> None:  # raises UserError on all workers
+        "Compare the workers of a script, and begin with the same weights."
+        module, workers, options = self.module, self.engine.workers, self.engine.options
+        workers.places, machines = workers.meet("GossipDataParallel(...)", whereabouts()), None
+        weights, buffers = shared_parameters(module), shared_buffers(module) if init_sync and with_buffers else {}
         try:
-            with self.engine.workers.communication():
-                self.engine.workers.average(tensors)
-                self.monitor.latest_inputs.measure(self.engine.workers.average, batches)
-            yield self
+            check_module(module, self.device, self.process_group, self.device_ids)
+            options.check()
+            machines = self.engine.arrange(workers.places)
+            alike = {"between": options.between} | vars(options)  # causes before what follows from them
+            alike |= {"topology": self.topology.rounds, "workers_per_node": None}
+            for name, p in weights.items():
+                alike[f"the weight {name}"] = f"{tuple(p.shape)} {p.dtype}{'' if p.requires_grad else ' frozen'}"
+            alike |= {f"the buffer {name}": f"{tuple(b.shape)} {b.dtype}" for name, b in buffers.items()}
+        except UserError as e:
+            alike = str(e)
+        with workers.communication():
+            workers.check_alike("GossipDataParallel(...)", alike)
+            if init_sync:
+                workers.synchronize([*weights.values(), *buffers.values()])
+            self.engine.join_machine(machines, are_equal=init_sync)
+
+    def _monitor_loop(self) -> None:
+        self.monitor = LoopMonitor(self)
+        Finalize(self, _finish_exchanges, (self.engine.buckets,), exitpriority=0)  # when unused, or the process ends
+
+    def mix(
+        self,
+        bucket: GossipBucket,  # whose exchange may be pending
+    ) -> None:
+        "Take in the messages. Of a pair, `bucket.flat += (theirs - mine) / 2`, with both weights as they were sent."
+        self.engine.mix(bucket)
+
+    def update(
+        self,
+        bucket: GossipBucket,  # whose gradients are ready
+    ) -> None:
+        "A hook before the optimizer's step, empty here: the place to change gradients."
+        self.engine.update(bucket)
+
+    def send(
+        self,
+        bucket: GossipBucket,  # with new weights
+    ) -> None:
+        "Start an exchange with the peers of the bucket's next round, if its phase has come."
+        self.engine.send(bucket)
+
+    def is_due(
+        self,
+        bucket: GossipBucket,  # any
+    ) -> bool:
+        "Tell whether a bucket is sent in this step."
+        return self.engine.is_due(bucket)
+
+    def forward(self, *args: Any, **kwargs: Any) -> Any:
+        "The module's output."
+        is_layerwise = self._eager_before_forward(self, torch.compiler.is_compiling())
+        if self.device_ids and is_gpu(self.device):
+            args, kwargs = move_inputs((args, kwargs), self.device)
+        if is_layerwise:
+            with self.engine.layer_by_layer():
+                output = self.module(*args, **kwargs)
+        else:
+            output = self.module(*args, **kwargs)
+        if self.monitor.buffers.are_watched or self.monitor.latest_inputs.has_norms:
+            self._eager_after_forward(self.monitor, args, kwargs)
+        return output
+
+    def _before_forward(self, is_compiled: bool) -> bool:  # whether messages are left to the layers
+        "Take in what the forward pass needs."
+        self.monitor.before_forward()
+        may_mix = self.engine.may_wait(self.training) and self.monitor.allows_mixing()
+        return may_mix and self.engine.before_forward(is_compiled)
+
+    def finish_pending(self) -> None:
+        "Take in the messages that an evaluation would. One worker may call it alone."
+        if self.monitor.allows_mixing():
+            self.engine.mix_all(self.engine.arriving())
+
+    @contextmanager
+    def no_sync(self) -> Generator[None]:
+        "As in DDP, for accumulating gradients; an optimizer's step inside exchanges nothing."
+        before, self.require_backward_grad_sync = self.require_backward_grad_sync, False
+        try:
+            yield
         finally:
-            self.monitor.is_averaged = was_averaged
-            with torch.no_grad():
-                for t, mine in zip(tensors, own):
-                    t.copy_(mine)
-                for bucket in self.engine.buckets:
-                    if not bucket.is_sent_late:
-                        bucket.note_weights()
+            self.require_backward_grad_sync = before
 
+    @contextmanager
+    def averaged(
+        self,
+        batches: Iterable[Any] | None = None,  # this worker's, for BatchNorm, as a loader gives them
+    ) -> Generator["GossipDataParallel"]:
+        """Have the mean of all workers' weights and buffers, to evaluate or to save. All workers enter together.
 
-@patch
-def consensus_distance(self: GossipDataParallel) -> float:
-    "Distance of the workers to their mean, relative to its norm. All workers ask together."
-    self.monitor.meet("consensus_distance()")
-    self.finish_pending()
-    with self.engine.workers.communication():
-        return distance_to_mean([self.module], self.process_group)
-
-# %% ../../nbs/distributed/data_parallel.ipynb #be923012
-@patch
-def gossip_state_dict(self: GossipDataParallel) -> dict[str, Any]:
-    "What a worker saves beside its own model and optimizer, to go on exactly."
-    if self.engine.workers.machine:
-        self.engine.workers.meet("gossip_state_dict()")
-    self.monitor.send_late()
-    self.monitor.note_changes(is_training=False)
-    state = self.engine.state_dict() | {"rounds_per_step": self.rounds_per_step, "order": self.order}
-    return state | {"gradients": self.monitor.gradients.state_dict(), "loop": self.monitor.state_dict()}
-
-
-@patch
-def load_gossip_state_dict(
-    self: GossipDataParallel,
-    state: dict[str, Any],  # what `gossip_state_dict` gave on the same rank
-) -> None:  # raises UserError
-    "Go on from a saved state, before or after the model and the optimizer do. All workers load together."
-    self.engine.check_state(state)
-    self.engine.workers.meet("load_gossip_state_dict()")
-    self.engine.options.choose_rounds(self._unset, state.get("rounds_per_step", 1), state.get("order"))
-    self.engine.load_noise(state.get("noise"))
-    self.monitor.gradients.load_state_dict(state.get("gradients"))
-    weights = dict(self.module.named_parameters())
-    with self.engine.workers.communication():
-        for buckets in state["buckets"]:
-            names = [name for bucket in buckets for name in bucket["names"]]
-            if not weights.keys() >= set(names):
-                raise UserError("the gossip state belongs to a model with different parameters.")
-            if not any(names[0] in bucket.names for bucket in self.engine.buckets):
-                self.monitor.optimizers.add_buckets([(name, weights[name]) for name in names])
-        self.engine.load_buckets(state["buckets"])
-    self.monitor.load_state_dict(state.get("loop"))
-
-
-@patch
-def __deepcopy__(self: GossipDataParallel, memo: dict[int, Any]) -> "GossipDataParallel":
-    "Another model with the same settings, such as a moving average of this one."
-    if not self.engine.workers.machine:
+        The mean gets statistics of BatchNorm of its own, from `batches` or the latest examples of the training."""
+        self.monitor.meet("averaged()")
+        self.engine.end_overlap()
         self.finish_pending()
-    copy = type(self).__new__(type(self))
-    memo[id(self)] = copy
-    copy._wrap(deepcopy(self.module, memo), self.engine.workers, replace(self.engine.options))
-    copy.device_ids, copy.broadcast_buffers = self.device_ids, self.broadcast_buffers
-    copy.engine.topology, copy.engine.wire_class = self.engine.topology, self.engine.wire_class
-    copy._monitor_loop()
-    return copy.train(self.training)
+        stepped = {id(p) for bucket in self.engine.buckets for p in bucket.params}
+        weights = [p for p in shared_parameters(self.module).values() if p.requires_grad or id(p) in stepped]
+        with self.monitor.unwatched():
+            tensors = [*weights, *self.monitor.buffers.to_average]  # other weights are alike
+            with self.engine.workers.communication():
+                for bucket in self.engine.buckets:
+                    bucket.wait()  # the weights themselves may be on their way
+                own = [t.clone() for t in tensors]
+            was_averaged, self.monitor.is_averaged = self.monitor.is_averaged, True
+            try:
+                with self.engine.workers.communication():
+                    self.engine.workers.average(tensors)
+                    self.monitor.latest_inputs.measure(self.engine.workers.average, batches)
+                yield self
+            finally:
+                self.monitor.is_averaged = was_averaged
+                with torch.no_grad():
+                    for t, mine in zip(tensors, own):
+                        t.copy_(mine)
+                    for bucket in self.engine.buckets:
+                        if not bucket.is_sent_late:
+                            bucket.note_weights()
 
+    def consensus_distance(self) -> float:
+        "Distance of the workers to their mean, relative to its norm. All workers ask together."
+        self.monitor.meet("consensus_distance()")
+        self.finish_pending()
+        with self.engine.workers.communication():
+            return distance_to_mean([self.module], self.process_group)
 
-@patch
-def __getstate__(self: GossipDataParallel) -> None:
-    raise UserError("GossipDataParallel cannot be pickled; save model.state_dict(), or model.module.")
+    def gossip_state_dict(self) -> dict[str, Any]:
+        "What a worker saves beside its own model and optimizer, to go on exactly."
+        if self.engine.workers.machine:
+            self.engine.workers.meet("gossip_state_dict()")
+        self.monitor.send_late()
+        self.monitor.note_changes(is_training=False)
+        state = self.engine.state_dict() | {"rounds_per_step": self.rounds_per_step, "order": self.order}
+        return state | {"gradients": self.monitor.gradients.state_dict(), "loop": self.monitor.state_dict()}
 
-# %% ../../nbs/distributed/data_parallel.ipynb #fc3a9bdc
-@patch
-def join(
-    self: GossipDataParallel,
-    divide_by_initial_world_size: bool = True,  # without effect
-    enable: bool = True,  # False: all workers have as many batches
-    throw_on_early_termination: bool = False,  # whether all stop with the first
-) -> Join:
-    "As in DDP: train inside `with model.join():` if workers may have unlike numbers of batches."
-    if enable and self.engine.workers.machine:
-        raise UserError(
-            "between='machines' needs as many batches on all workers, as DistributedSampler gives them; "
-            "remove `join()`, or set between='workers'."
-        )
-    return Join([self], enable, throw_on_early_termination)
+    def load_gossip_state_dict(
+        self,
+        state: dict[str, Any],  # what `gossip_state_dict` gave on the same rank
+    ) -> None:  # raises UserError
+        "Go on from a saved state, before or after the model and the optimizer do. All workers load together."
+        self.engine.check_state(state)
+        self.engine.workers.meet("load_gossip_state_dict()")
+        self.engine.options.choose_rounds(self._unset, state.get("rounds_per_step", 1), state.get("order"))
+        self.engine.load_noise(state.get("noise"))
+        self.monitor.gradients.load_state_dict(state.get("gradients"))
+        weights = dict(self.module.named_parameters())
+        with self.engine.workers.communication():
+            for buckets in state["buckets"]:
+                names = [name for bucket in buckets for name in bucket["names"]]
+                if not weights.keys() >= set(names):
+                    raise UserError("the gossip state belongs to a model with different parameters.")
+                if not any(names[0] in bucket.names for bucket in self.engine.buckets):
+                    self.monitor.optimizers.add_buckets([(name, weights[name]) for name in names])
+            self.engine.load_buckets(state["buckets"])
+        self.monitor.load_state_dict(state.get("loop"))
 
+    def __deepcopy__(self, memo: dict[int, Any]) -> "GossipDataParallel":
+        "Another model with the same settings, such as a moving average of this one."
+        if not self.engine.workers.machine:
+            self.finish_pending()
+        copy = type(self).__new__(type(self))
+        memo[id(self)] = copy
+        copy._wrap(deepcopy(self.module, memo), self.engine.workers, replace(self.engine.options))
+        copy.device_ids, copy.broadcast_buffers = self.device_ids, self.broadcast_buffers
+        copy.engine.topology, copy.engine.wire_class = self.engine.topology, self.engine.wire_class
+        copy._monitor_loop()
+        return copy.train(self.training)
 
-@patch
-def join_hook(self: GossipDataParallel, **kwargs: Any) -> JoinHook:
-    "For `join`: what a worker does that has no batch left."
-    return WithoutBatches(self.monitor)
+    def __getstate__(self) -> None:
+        raise UserError("GossipDataParallel cannot be pickled; save model.state_dict(), or model.module.")
 
+    def join(
+        self,
+        divide_by_initial_world_size: bool = True,  # without effect
+        enable: bool = True,  # False: all workers have as many batches
+        throw_on_early_termination: bool = False,  # whether all stop with the first
+    ) -> Join:
+        "As in DDP: train inside `with model.join():` if workers may have unlike numbers of batches."
+        if enable and self.engine.workers.machine:
+            raise UserError(
+                "between='machines' needs as many batches on all workers, as DistributedSampler gives them; "
+                "remove `join()`, or set between='workers'."
+            )
+        return Join([self], enable, throw_on_early_termination)
 
-@patch(as_prop=True)
-def join_device(self: GossipDataParallel) -> torch.device:
-    "For `join`."
-    return self.device
+    def join_hook(self, **kwargs: Any) -> JoinHook:
+        "For `join`: what a worker does that has no batch left."
+        return WithoutBatches(self.monitor)
 
+    @property
+    def join_device(self) -> torch.device:
+        "For `join`."
+        return self.device
 
-@patch(as_prop=True)
-def join_process_group(self: GossipDataParallel) -> dist.ProcessGroup:
-    "For `join`."
-    return self.process_group
+    @property
+    def join_process_group(self) -> dist.ProcessGroup:
+        "For `join`."
+        return self.process_group

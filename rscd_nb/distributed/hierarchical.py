@@ -14,7 +14,6 @@ from typing import Any, NamedTuple, cast
 
 import torch
 import torch.distributed as dist
-from fastcore.basics import patch
 from torch import Tensor, nn
 from torch.futures import Future
 from torch.nn.parallel import DistributedDataParallel
@@ -409,151 +408,131 @@ class HierarchicalAllReduce:
         self._errors.load_state_dict(state)
         self._ranges.load_state_dict(state)
 
-# %% ../../nbs/distributed/hierarchical.ipynb #d39e61cb
-@patch
-@torch.no_grad()
-def begin(self: HierarchicalAllReduce) -> None:
-    "Begin a backward pass."
-    if not self._is_connected:  # NCCL needs all workers in a group's first operation, and transfers have only some
-        dist.all_reduce(torch.zeros(1, device=self.device), group=self.group)
-        self._is_connected = True
-    if self._missing or self._started:  # an error has ended the previous one: complete its transfers
-        self._gradients = {}
-        self.finish()
-    self.form = _CALIBRATION if self._ranges.is_calibrating else self._usual_form
-    self._missing = {k: len(segment.parts) for k, segment in enumerate(self._segments)}
-    self._tag = _take_tags(self.group, 2 * len(self._segments))
-    if not self._route.is_nccl:
-        with self._stream.after(None):  # memory belongs to the stream that uses it
-            self._exchanges = {k: self._new_exchange(k) for k in self._missing}
-    if self._rounds:
-        self._errors.rescale(self._scale())
-        self._kept = None if self._errors.scale is None else self._errors.of_shards.clone()
+    @torch.no_grad()
+    def begin(self) -> None:
+        "Begin a backward pass."
+        if not self._is_connected:  # NCCL needs all workers in a group's first operation, and transfers have only some
+            dist.all_reduce(torch.zeros(1, device=self.device), group=self.group)
+            self._is_connected = True
+        if self._missing or self._started:  # an error has ended the previous one: complete its transfers
+            self._gradients = {}
+            self.finish()
+        self.form = _CALIBRATION if self._ranges.is_calibrating else self._usual_form
+        self._missing = {k: len(segment.parts) for k, segment in enumerate(self._segments)}
+        self._tag = _take_tags(self.group, 2 * len(self._segments))
+        if not self._route.is_nccl:
+            with self._stream.after(None):  # memory belongs to the stream that uses it
+                self._exchanges = {k: self._new_exchange(k) for k in self._missing}
+        if self._rounds:
+            self._errors.rescale(self._scale())
+            self._kept = None if self._errors.scale is None else self._errors.of_shards.clone()
 
+    def _new_exchange(self, k: int) -> _PairExchange:
+        kind = _PairExchange if len(self._route.firsts) == 2 else _ShardedExchange
+        return kind(self._segments[k].size, self.form, self._route, self.device, self._tag + 2 * k)
 
-@patch
-def _new_exchange(self: HierarchicalAllReduce, k: int) -> _PairExchange:
-    kind = _PairExchange if len(self._route.firsts) == 2 else _ShardedExchange
-    return kind(self._segments[k].size, self.form, self._route, self.device, self._tag + 2 * k)
+    @torch.no_grad()
+    def add(
+        self,
+        params: Sequence[Tensor],  # that it takes
+        gradients: Sequence[Tensor],  # theirs, flat, in the parameters' memory order; `finish` leaves the mean in them
+    ) -> None:
+        "Start the segments that these gradients complete."
+        for p, gradient in zip(params, gradients, strict=True):
+            self._gradients[index := self._index[id(p)]] = gradient
+            for k in self._segments_of[index]:
+                self._missing[k] -= 1
+        if ready := [k for k, count in self._missing.items() if not count]:
+            with self._stream.after(record_event(self.device)):
+                for k in ready:
+                    self._start(k)
 
+    def _start(self, k: int) -> None:
+        "Sum a segment inside the machine, and send it."
+        segment, route = self._segments[k], self._route
+        values = segment.pack(self._gradients, self.device)
+        if route.inside:
+            self._sum_inside(values, route.inside, self._tag + 2 * k)
+        if route.is_nccl:
+            self._exchanges[k] = self._new_exchange(k)
+        if self._kept is not None:
+            segment.unpack(self._errors.own[segment.span], self._gradients)
+        if route.is_first:
+            with self._ranges.normalized(segment.span, error := self._errors.own[segment.span], values):
+                self._exchanges[k].send(values, error)
+        del self._missing[k], values
+        self._started.append(k)
+        if route.is_nccl:
+            self._send_back(k)
+            self._receive(k)
 
-@patch
-@torch.no_grad()
-def add(
-    self: HierarchicalAllReduce,
-    params: Sequence[Tensor],  # that it takes
-    gradients: Sequence[Tensor],  # theirs, flat, in the parameters' memory order; `finish` leaves the mean in them
-) -> None:
-    "Start the segments that these gradients complete."
-    for p, gradient in zip(params, gradients, strict=True):
-        self._gradients[index := self._index[id(p)]] = gradient
-        for k in self._segments_of[index]:
-            self._missing[k] -= 1
-    if ready := [k for k, count in self._missing.items() if not count]:
-        with self._stream.after(record_event(self.device)):
-            for k in ready:
-                self._start(k)
+    def _sum_inside(self, values: Tensor, inside: dist.ProcessGroup, tag: int) -> None:
+        "Add the values of the machine's other workers to those of the first. Gloo's `reduce` costs twice the CPU time."
+        first, *others = dist.get_process_group_ranks(inside)
+        if self._route.is_nccl:
+            dist.reduce(values, first, group=inside)
+        elif self._route.is_first:
+            theirs = torch.empty_like(values)
+            for rank in others:
+                _Transfer({rank: theirs}, inside, tag, is_nccl=False).wait()
+                values += theirs
+        else:
+            previous, self._to_first = self._to_first, _Transfer({}, inside, tag, is_nccl=False)
+            self._to_first.send({first: values})
+            if previous:
+                previous.wait()
 
+    def _send_back(self, k: int) -> None:
+        if self._route.is_first:
+            error = self._errors.shards[k] if self._errors.shards else self._errors.of_shards
+            with self._ranges.normalized(self._own_shard(self._segments[k]), error):
+                self._exchanges[k].send_back(error)
 
-@patch
-def _start(self: HierarchicalAllReduce, k: int) -> None:
-    "Sum a segment inside the machine, and send it."
-    segment, route = self._segments[k], self._route
-    values = segment.pack(self._gradients, self.device)
-    if route.inside:
-        self._sum_inside(values, route.inside, self._tag + 2 * k)
-    if route.is_nccl:
-        self._exchanges[k] = self._new_exchange(k)
-    if self._kept is not None:
-        segment.unpack(self._errors.own[segment.span], self._gradients)
-    if route.is_first:
-        with self._ranges.normalized(segment.span, error := self._errors.own[segment.span], values):
-            self._exchanges[k].send(values, error)
-    del self._missing[k], values
-    self._started.append(k)
-    if route.is_nccl:
-        self._send_back(k)
-        self._receive(k)
-
-
-@patch
-def _sum_inside(self: HierarchicalAllReduce, values: Tensor, inside: dist.ProcessGroup, tag: int) -> None:
-    "Add the values of the machine's other workers to those of the first. Gloo's `reduce` costs twice the CPU time."
-    first, *others = dist.get_process_group_ranks(inside)
-    if self._route.is_nccl:
-        dist.reduce(values, first, group=inside)
-    elif self._route.is_first:
-        theirs = torch.empty_like(values)
-        for rank in others:
-            _Transfer({rank: theirs}, inside, tag, is_nccl=False).wait()
-            values += theirs
-    else:
-        previous, self._to_first = self._to_first, _Transfer({}, inside, tag, is_nccl=False)
-        self._to_first.send({first: values})
-        if previous:
-            previous.wait()
-
-# %% ../../nbs/distributed/hierarchical.ipynb #e63730d8
-@patch
-def _send_back(self: HierarchicalAllReduce, k: int) -> None:
-    if self._route.is_first:
-        error = self._errors.shards[k] if self._errors.shards else self._errors.of_shards
-        with self._ranges.normalized(self._own_shard(self._segments[k]), error):
-            self._exchanges[k].send_back(error)
-
-
-@patch
-def _receive(self: HierarchicalAllReduce, k: int) -> None:
-    "Wait for a segment, and decode it unless its gradients hold the earlier errors."
-    exchange = self._exchanges[k]
-    exchange.wait()
-    if self._rounds:
-        self._finite.append(self.form.is_finite(exchange.messages))
-    if self._kept is None:
-        self._decode(k)
-
-
-@patch
-def _decode(self: HierarchicalAllReduce, k: int) -> None:
-    total = self._ranges.restore(self._segments[k].span, self._exchanges.pop(k).decode())
-    self._segments[k].unpack(total.mul_(1 / dist.get_world_size(self.group)), self._gradients)
-    self._started.remove(k)
-
-
-@patch
-def _undo_overflow(self: HierarchicalAllReduce) -> None:
-    "Restore or reset the errors if any segment has overflowed."
-    errors, is_finite = self._errors, torch.stack(self._finite).all()
-    if not is_gpu(self.device) and is_finite:
-        return
-    if self._kept is None:
-        errors.flat.masked_fill_(~is_finite, 0)
-        return
-    torch.where(is_finite, errors.of_shards, self._kept, out=errors.of_shards)
-    for segment in self._segments:
-        error = errors.own[segment.span]
-        torch.where(is_finite, error, segment.pack(self._gradients, self.device), out=error)
-
-
-@patch
-@torch.no_grad()
-def finish(self: HierarchicalAllReduce) -> None:
-    "Leave the mean in the gradients. Those that were not added count as zero."
-    with self._stream.after(record_event(self.device)):
-        for k in list(self._missing):
-            self._start(k)
-        if self._to_first:
-            self._to_first.wait()
-        for stage in () if self._route.is_nccl else (self._send_back, self._receive):
-            for k in list(self._started):
-                stage(k)
-        if self._finite:
-            self._undo_overflow()
-        for k in list(self._started):
+    def _receive(self, k: int) -> None:
+        "Wait for a segment, and decode it unless its gradients hold the earlier errors."
+        exchange = self._exchanges[k]
+        exchange.wait()
+        if self._rounds:
+            self._finite.append(self.form.is_finite(exchange.messages))
+        if self._kept is None:
             self._decode(k)
-    self._stream.join()
-    self._ranges.end_pass()
-    self._gradients, self._finite, self._kept, self._to_first = {}, [], None, None
+
+    def _decode(self, k: int) -> None:
+        total = self._ranges.restore(self._segments[k].span, self._exchanges.pop(k).decode())
+        self._segments[k].unpack(total.mul_(1 / dist.get_world_size(self.group)), self._gradients)
+        self._started.remove(k)
+
+    def _undo_overflow(self) -> None:
+        "Restore or reset the errors if any segment has overflowed."
+        errors, is_finite = self._errors, torch.stack(self._finite).all()
+        if not is_gpu(self.device) and is_finite:
+            return
+        if self._kept is None:
+            errors.flat.masked_fill_(~is_finite, 0)
+            return
+        torch.where(is_finite, errors.of_shards, self._kept, out=errors.of_shards)
+        for segment in self._segments:
+            error = errors.own[segment.span]
+            torch.where(is_finite, error, segment.pack(self._gradients, self.device), out=error)
+
+    @torch.no_grad()
+    def finish(self) -> None:
+        "Leave the mean in the gradients. Those that were not added count as zero."
+        with self._stream.after(record_event(self.device)):
+            for k in list(self._missing):
+                self._start(k)
+            if self._to_first:
+                self._to_first.wait()
+            for stage in () if self._route.is_nccl else (self._send_back, self._receive):
+                for k in list(self._started):
+                    stage(k)
+            if self._finite:
+                self._undo_overflow()
+            for k in list(self._started):
+                self._decode(k)
+        self._stream.join()
+        self._ranges.end_pass()
+        self._gradients, self._finite, self._kept, self._to_first = {}, [], None, None
 
 # %% ../../nbs/distributed/hierarchical.ipynb #d645001c
 class _HookState:

@@ -12,7 +12,6 @@ from typing import Any, Protocol, Self
 from weakref import proxy
 
 import torch.distributed as dist
-from fastcore.basics import patch
 from loguru import logger
 from torch import Tensor, nn
 from torch.optim import Optimizer
@@ -81,190 +80,149 @@ class LocalReplica:
         self.join_machine(self.arrange(places))
         return self
 
-# %% ../../nbs/distributed/local_replica.ipynb #5b07a490
-@patch
-def arrange(
-    self: LocalReplica, places: list[Any]
-) -> tuple[int, ...] | None:  # workers of each machine, if machines gossip
-    "Find the topology, from each worker's machine and local rank; raises UserError."
-    size, each, machines = self.workers.size, self.options.workers_per_node, None
-    if self.options.between == "machines":
-        if size < dist.get_world_size():
-            raise UserError("between='machines' requires all processes; omit process_group.")
-        machines = equal_machines(size, each) if each else count_workers(places)
-    self.topology = self.options.find_topology(size, machines)
-    self.wire_class = find_wire(self.options.compression, "compression")
-    self.check_compression()
-    return machines
+    def arrange(self, places: list[Any]) -> tuple[int, ...] | None:  # workers of each machine, if machines gossip
+        "Find the topology, from each worker's machine and local rank; raises UserError."
+        size, each, machines = self.workers.size, self.options.workers_per_node, None
+        if self.options.between == "machines":
+            if size < dist.get_world_size():
+                raise UserError("between='machines' requires all processes; omit process_group.")
+            machines = equal_machines(size, each) if each else count_workers(places)
+        self.topology = self.options.find_topology(size, machines)
+        self.wire_class = find_wire(self.options.compression, "compression")
+        self.check_compression()
+        return machines
 
+    def check_compression(self) -> None:  # raises UserError
+        "Refuse a compression that does not fit the topology."
+        check_compression(self.options.compression, self.wire_class, self.topology, "compression")
 
-@patch
-def check_compression(self: LocalReplica) -> None:  # raises UserError
-    "Refuse a compression that does not fit the topology."
-    check_compression(self.options.compression, self.wire_class, self.topology, "compression")
+    def join_machine(self, machines: tuple[int, ...] | None, are_equal: bool = False) -> None:
+        "If machines gossip, have the workers of each share one model. All workers call it together."
+        if machines:
+            machine = self.workers.join_machine(machines)
+            self.noise = GradientNoise(len(machines), self.noise_budget)
+            for p in () if are_equal else shared_parameters(self.module).values():
+                machine.pass_on(p.detach())
 
+    def renew_machine(self, bucket: GossipBucket) -> None:
+        "Now and then give all workers of a machine the weights of the first, and what it remembers of peers."
+        machine = self.workers.machine
+        if machine and machine.group and bucket.rounds % _RENEWAL == _RENEWAL - 1:
+            bucket.read_weights()
+            for tensor in (bucket.flat, *(t for state in bucket.wire_state.values() for t in state if t.ndim)):
+                machine.pass_on(tensor)
+            bucket.write_weights()
 
-@patch
-def join_machine(self: LocalReplica, machines: tuple[int, ...] | None, are_equal: bool = False) -> None:
-    "If machines gossip, have the workers of each share one model. All workers call it together."
-    if machines:
-        machine = self.workers.join_machine(machines)
-        self.noise = GradientNoise(len(machines), self.noise_budget)
-        for p in () if are_equal else shared_parameters(self.module).values():
-            machine.pass_on(p.detach())
+    def plan_buckets(self, named: Sequence[tuple[str, Tensor]]) -> list[tuple[list[tuple[str, Tensor]], int]]:
+        "The parameters of each bucket, and its phase."
+        return plan_buckets(named, self.options.bucket_cap_mb, self.options.sync_every)
 
+    def new_buckets(self, named: Sequence[tuple[str, Tensor]], channels: int = 1) -> list[GossipBucket]:
+        "Buckets for these parameters, each with so many channels of the transport."
+        return [
+            GossipBucket(run, self.workers.device, self._new_wire, [], phase, channels * k)
+            for k, (run, phase) in enumerate(self.plan_buckets(named))
+        ]
 
-@patch
-def renew_machine(self: LocalReplica, bucket: GossipBucket) -> None:
-    "Now and then give all workers of a machine the weights of the first, and what it remembers of peers."
-    machine = self.workers.machine
-    if machine and machine.group and bucket.rounds % _RENEWAL == _RENEWAL - 1:
-        bucket.read_weights()
-        for tensor in (bucket.flat, *(t for state in bucket.wire_state.values() for t in state if t.ndim)):
-            machine.pass_on(tensor)
-        bucket.write_weights()
+    def _new_wire(self, pieces: list[Piece]) -> Wire:
+        return self.wire_class(pieces, WireSettings(self.options.compression, int(self.options.compression_rank)))
 
-# %% ../../nbs/distributed/local_replica.ipynb #40a9b933
-@patch
-def plan_buckets(self: LocalReplica, named: Sequence[tuple[str, Tensor]]) -> list[tuple[list[tuple[str, Tensor]], int]]:
-    "The parameters of each bucket, and its phase."
-    return plan_buckets(named, self.options.bucket_cap_mb, self.options.sync_every)
+    def connect(self, buckets: Sequence[GossipBucket]) -> None:
+        "Open the transport of new buckets. All workers call it together."
+        channels = sum(2 if bucket.moment else 1 for bucket in buckets)
+        exchange = self.workers.open_exchange(self.topology, channels)
+        for bucket in buckets:
+            bucket.exchange = exchange
+            if self.workers.machine:
+                bucket.mixing_weight = self.workers.machine.mixing_weight
+            self.buckets.append(bucket)
 
+    def begin_exchanges(
+        self,
+        bucket: GossipBucket,  # a connected one
+        reference: Tensor | None = None,  # weights that all workers have; None: the bucket's
+        groups: list[tuple[int, ...]] | None = None,  # for which the compression keeps a state; None: the topology's
+    ) -> None:
+        "Begin to remember what peers have."
+        bucket.restart_wire(self.topology.groups_of(self.workers.model_rank) if groups is None else groups, reference)
 
-@patch
-def new_buckets(self: LocalReplica, named: Sequence[tuple[str, Tensor]], channels: int = 1) -> list[GossipBucket]:
-    "Buckets for these parameters, each with so many channels of the transport."
-    return [
-        GossipBucket(run, self.workers.device, self._new_wire, [], phase, channels * k)
-        for k, (run, phase) in enumerate(self.plan_buckets(named))
-    ]
+    def wait_for(self, bucket: GossipBucket) -> None:
+        "Wait for a bucket's pending exchange, if there is one, and count the time."
+        if bucket.pending:
+            with self.advisor.waiting():
+                bucket.pending.wait()
 
+    def count_step(self, bucket: GossipBucket) -> None:
+        "Count a step of a bucket. Those of the first bucket are timed."
+        bucket.steps += 1
+        if bucket in self.buckets[:1]:
+            self.advisor.end_step(self.options.sync_every)
 
-@patch
-def _new_wire(self: LocalReplica, pieces: list[Piece]) -> Wire:
-    return self.wire_class(pieces, WireSettings(self.options.compression, int(self.options.compression_rank)))
+    def end_overlap(self) -> None:
+        "Make the fragments in flight due now, if the replica sends any."
 
+    @property
+    def schedules(self) -> list[dict[str, Any]]:
+        "The choices of `sync_every='auto'` so far."
+        return []
 
-@patch
-def connect(self: LocalReplica, buckets: Sequence[GossipBucket]) -> None:
-    "Open the transport of new buckets. All workers call it together."
-    channels = sum(2 if bucket.moment else 1 for bucket in buckets)
-    exchange = self.workers.open_exchange(self.topology, channels)
-    for bucket in buckets:
-        bucket.exchange = exchange
-        if self.workers.machine:
-            bucket.mixing_weight = self.workers.machine.mixing_weight
-        self.buckets.append(bucket)
+    @property
+    def corrects_noise(self) -> bool:
+        "True if gradients are taken for as long as their mean over workers."
+        return self.options.correct_noise and self.workers.models > 1
 
+    def observe_noise(self, loss_scale: Tensor | None = None) -> Tensor:  # the share of their length that a mean keeps
+        "Look at the gradients of a step."
+        self.noise.observe([p for p in self.weights if p.is_floating_point()], loss_scale)
+        return self.noise.kept.sqrt()
 
-@patch
-def begin_exchanges(
-    self: LocalReplica,
-    bucket: GossipBucket,  # a connected one
-    reference: Tensor | None = None,  # weights that all workers have; None: the bucket's
-    groups: list[tuple[int, ...]] | None = None,  # for which the compression keeps a state; None: the topology's
-) -> None:
-    "Begin to remember what peers have."
-    bucket.restart_wire(self.topology.groups_of(self.workers.model_rank) if groups is None else groups, reference)
+    def remove_noise(self, optimizer: Optimizer, after_step: bool = False) -> bool:  # whether there was any
+        "Have an optimizer remember squared gradients as short as those of the workers' mean."
+        ids = {id(p) for bucket in self.buckets for p in bucket.params}
+        return remove_noise(optimizer, ids, self.noise.kept, after_step)
 
-# %% ../../nbs/distributed/local_replica.ipynb #87ecd3b6
-@patch
-def wait_for(self: LocalReplica, bucket: GossipBucket) -> None:
-    "Wait for a bucket's pending exchange, if there is one, and count the time."
-    if bucket.pending:
-        with self.advisor.waiting():
-            bucket.pending.wait()
+    @property
+    def _sizes(self) -> list[int] | None:
+        "Workers of each machine, if machines gossip."
+        return list(self.workers.machine.sizes) if self.workers.machine else None
 
+    def state_dict(self) -> dict[str, Any]:
+        "The buckets of each optimizer, the noise estimate, and whose they are. Waits for pending messages."
+        exchanges = dict.fromkeys(bucket.exchange for bucket in self.buckets)
+        with self.workers.communication():
+            buckets = [[b.state_dict() for b in self.buckets if b.exchange is each] for each in exchanges]
+        mine = {"rank": self.workers.rank, "workers": self.workers.size, "machines": self._sizes}
+        return mine | {"buckets": buckets, "noise": self.noise.state_dict() if self.options.correct_noise else None}
 
-@patch
-def count_step(self: LocalReplica, bucket: GossipBucket) -> None:
-    "Count a step of a bucket. Those of the first bucket are timed."
-    bucket.steps += 1
-    if bucket in self.buckets[:1]:
-        self.advisor.end_step(self.options.sync_every)
+    def check_state(self, state: dict[str, Any]) -> None:  # raises UserError
+        "Refuse the state of another worker, or of other machines."
+        saved, here = (state["rank"], state["workers"]), (self.workers.rank, self.workers.size)
+        if saved != here:
+            known = "the gossip state is that of rank {} of {}, and this is rank {} of {}".format(*saved, *here)
+            raise UserError(f"{known}; let each worker load its own.")
+        if (machines := state.get("machines")) != self._sizes:
+            before, now = (
+                f"machines of {sizes} workers" if sizes else "single workers" for sizes in (machines, self._sizes)
+            )
+            raise UserError(
+                f"the gossip state was saved with gossip between {before}, but this run gossips between {now}."
+            )
 
+    def load_buckets(self, saved: list[list[dict[str, Any]]]) -> None:  # raises UserError
+        "Load the `buckets` of a state into buckets with the same parameters."
+        by_names = {tuple(bucket["names"]): bucket for buckets in saved for bucket in buckets}
+        if by_names.keys() != {tuple(bucket.names) for bucket in self.buckets}:
+            raise UserError(
+                "the gossip state has different buckets; use the same optimizers, bucket_cap_mb and sync_every."
+            )
+        for bucket in self.buckets:
+            bucket.load_state_dict(by_names[tuple(bucket.names)])
 
-@patch
-def end_overlap(self: LocalReplica) -> None:
-    "Make the fragments in flight due now, if the replica sends any."
-
-
-@patch(as_prop=True)
-def schedules(self: LocalReplica) -> list[dict[str, Any]]:
-    "The choices of `sync_every='auto'` so far."
-    return []
-
-# %% ../../nbs/distributed/local_replica.ipynb #b9dd131e
-@patch(as_prop=True)
-def corrects_noise(self: LocalReplica) -> bool:
-    "True if gradients are taken for as long as their mean over workers."
-    return self.options.correct_noise and self.workers.models > 1
-
-
-@patch
-def observe_noise(
-    self: LocalReplica, loss_scale: Tensor | None = None
-) -> Tensor:  # the share of their length that a mean keeps
-    "Look at the gradients of a step."
-    self.noise.observe([p for p in self.weights if p.is_floating_point()], loss_scale)
-    return self.noise.kept.sqrt()
-
-
-@patch
-def remove_noise(self: LocalReplica, optimizer: Optimizer, after_step: bool = False) -> bool:  # whether there was any
-    "Have an optimizer remember squared gradients as short as those of the workers' mean."
-    ids = {id(p) for bucket in self.buckets for p in bucket.params}
-    return remove_noise(optimizer, ids, self.noise.kept, after_step)
-
-# %% ../../nbs/distributed/local_replica.ipynb #baa6b879
-@patch(as_prop=True)
-def _sizes(self: LocalReplica) -> list[int] | None:
-    "Workers of each machine, if machines gossip."
-    return list(self.workers.machine.sizes) if self.workers.machine else None
-
-
-@patch
-def state_dict(self: LocalReplica) -> dict[str, Any]:
-    "The buckets of each optimizer, the noise estimate, and whose they are. Waits for pending messages."
-    exchanges = dict.fromkeys(bucket.exchange for bucket in self.buckets)
-    with self.workers.communication():
-        buckets = [[b.state_dict() for b in self.buckets if b.exchange is each] for each in exchanges]
-    mine = {"rank": self.workers.rank, "workers": self.workers.size, "machines": self._sizes}
-    return mine | {"buckets": buckets, "noise": self.noise.state_dict() if self.options.correct_noise else None}
-
-
-@patch
-def check_state(self: LocalReplica, state: dict[str, Any]) -> None:  # raises UserError
-    "Refuse the state of another worker, or of other machines."
-    saved, here = (state["rank"], state["workers"]), (self.workers.rank, self.workers.size)
-    if saved != here:
-        known = "the gossip state is that of rank {} of {}, and this is rank {} of {}".format(*saved, *here)
-        raise UserError(f"{known}; let each worker load its own.")
-    if (machines := state.get("machines")) != self._sizes:
-        before, now = (
-            f"machines of {sizes} workers" if sizes else "single workers" for sizes in (machines, self._sizes)
-        )
-        raise UserError(f"the gossip state was saved with gossip between {before}, but this run gossips between {now}.")
-
-
-@patch
-def load_buckets(self: LocalReplica, saved: list[list[dict[str, Any]]]) -> None:  # raises UserError
-    "Load the `buckets` of a state into buckets with the same parameters."
-    by_names = {tuple(bucket["names"]): bucket for buckets in saved for bucket in buckets}
-    if by_names.keys() != {tuple(bucket.names) for bucket in self.buckets}:
-        raise UserError(
-            "the gossip state has different buckets; use the same optimizers, bucket_cap_mb and sync_every."
-        )
-    for bucket in self.buckets:
-        bucket.load_state_dict(by_names[tuple(bucket.names)])
-
-
-@patch
-def load_noise(self: LocalReplica, state: dict[str, Any] | None) -> None:
-    "Load the `noise` of a state. A run that was saved without the correction resumes without it."
-    if state is None and self.options.correct_noise and self.workers.size > 1:
-        self.options.correct_noise = False
-        if self.workers.rank == 0:
-            logger.info("the checkpoint was saved without correct_noise; resuming without it")
-    if state and self.options.correct_noise:
-        self.noise.load_state_dict(state, self.workers.device)
+    def load_noise(self, state: dict[str, Any] | None) -> None:
+        "Load the `noise` of a state. A run that was saved without the correction resumes without it."
+        if state is None and self.options.correct_noise and self.workers.size > 1:
+            self.options.correct_noise = False
+            if self.workers.rank == 0:
+                logger.info("the checkpoint was saved without correct_noise; resuming without it")
+        if state and self.options.correct_noise:
+            self.noise.load_state_dict(state, self.workers.device)

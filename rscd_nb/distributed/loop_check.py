@@ -18,7 +18,6 @@ from typing import Any
 from weakref import WeakSet
 
 import torch
-from fastcore.basics import patch
 from loguru import logger
 from torch import Tensor, nn, optim
 from torch.optim import Optimizer
@@ -306,204 +305,176 @@ class GradientSharing:
         "Tell whether the workers compare their reports after this backward pass."
         return _reports_after(self.passes)
 
-# %% ../../nbs/distributed/loop_check.ipynb #bc1b0754
-@patch
-def before_forward(
-    self: GradientSharing,
-    params: Sequence[Tensor],  # that are trained
-    is_synced: bool,  # False: the next backward pass only adds up
-) -> None:
-    "Prepare for a backward pass."
-    self._is_synced = is_synced
-    if self._hooks is None or list(map(id, self._hooks.params)) != list(map(id, params)):
-        if self._hooks:
-            self._hooks.close()
-        self._hooks = BackwardPasses(params, self._end_backward)
-        self._set_mean(params)
-    if self._mean:
-        self._mean.before_forward(is_synced)
+    def before_forward(
+        self,
+        params: Sequence[Tensor],  # that are trained
+        is_synced: bool,  # False: the next backward pass only adds up
+    ) -> None:
+        "Prepare for a backward pass."
+        self._is_synced = is_synced
+        if self._hooks is None or list(map(id, self._hooks.params)) != list(map(id, params)):
+            if self._hooks:
+                self._hooks.close()
+            self._hooks = BackwardPasses(params, self._end_backward)
+            self._set_mean(params)
+        if self._mean:
+            self._mean.before_forward(is_synced)
 
+    def _set_mean(self, params: Sequence[Tensor]) -> None:
+        "Have those average who are to."
+        if self._mean:
+            self._mean.close()
+        workers, saved, self._saved_mean = self.workers, self._saved_mean, None
+        if self.are_averaged:
+            machine = None if self.compression == "fp32" else workers.find_machine()
+            self._mean = GradientMean(params, workers.process_group, compression=self.compression, machine=machine)
+            if saved and saved["sizes"] == [p.numel() for p in params]:  # else other weights are trained from now on
+                self._mean.load_state_dict(saved["state"])
+        else:
+            group = workers.machine.group if workers.machine else None
+            self._mean = GradientMean(params, group) if group else None
+        if self._mean:  # a rank that lacks a gradient sends later, on the other side of SyncBatchNorm's collectives
+            self._mean.overlaps = not any(isinstance(m, nn.SyncBatchNorm) for m in self._buffers.module.modules())
 
-@patch
-def _set_mean(self: GradientSharing, params: Sequence[Tensor]) -> None:
-    "Have those average who are to."
-    if self._mean:
-        self._mean.close()
-    workers, saved, self._saved_mean = self.workers, self._saved_mean, None
-    if self.are_averaged:
-        machine = None if self.compression == "fp32" else workers.find_machine()
-        self._mean = GradientMean(params, workers.process_group, compression=self.compression, machine=machine)
-        if saved and saved["sizes"] == [p.numel() for p in params]:  # else other weights are trained from now on
-            self._mean.load_state_dict(saved["state"])
-    else:
-        group = workers.machine.group if workers.machine else None
-        self._mean = GradientMean(params, group) if group else None
-    if self._mean:  # a rank that lacks a gradient sends later, on the other side of SyncBatchNorm's collectives
-        self._mean.overlaps = not any(isinstance(m, nn.SyncBatchNorm) for m in self._buffers.module.modules())
+    def _end_backward(self) -> None:
+        "Count a backward pass, and look at its gradients."
+        self.are_new = True
+        if self._hooks is None:
+            return
+        params = self._hooks.params
+        if not self._is_synced:
+            if self._check:
+                self._check.forget_gradients()
+            return
+        self.passes += 1
+        self.cycle.backward()
+        if self._check is None:
+            self._check = LoopCheck(params, self.minds_noise, self._trusts)
+        is_watched = not self.against and (self.passes < 4 or _reports_after(self.passes + 1))  # 1, 2, 3, 7, 15, ...
+        if is_watched:
+            self._check.note_missing(self.passes, self._hooks.missing)
+        if self.should_compare_reports():
+            self._agree(self._check, params)
+            self._buffers.exchange(self.passes, is_due=True)
+        if self.are_averaged and self._mean:
+            self.bytes_sent += self._mean.bytes
+        self._buffers.broadcast() if self.are_averaged else self._buffers.note()
+        self._is_watching = (self._is_watching or is_watched) and not self.against
+        self.note_gradients()
 
-# %% ../../nbs/distributed/loop_check.ipynb #0a621e09
-@patch
-def _end_backward(self: GradientSharing) -> None:
-    "Count a backward pass, and look at its gradients."
-    self.are_new = True
-    if self._hooks is None:
-        return
-    params = self._hooks.params
-    if not self._is_synced:
-        if self._check:
-            self._check.forget_gradients()
-        return
-    self.passes += 1
-    self.cycle.backward()
-    if self._check is None:
-        self._check = LoopCheck(params, self.minds_noise, self._trusts)
-    is_watched = not self.against and (self.passes < 4 or _reports_after(self.passes + 1))  # 1, 2, 3, 7, 15, ...
-    if is_watched:
-        self._check.note_missing(self.passes, self._hooks.missing)
-    if self.should_compare_reports():
-        self._agree(self._check, params)
-        self._buffers.exchange(self.passes, is_due=True)
-    if self.are_averaged and self._mean:
-        self.bytes_sent += self._mean.bytes
-    self._buffers.broadcast() if self.are_averaged else self._buffers.note()
-    self._is_watching = (self._is_watching or is_watched) and not self.against
-    self.note_gradients()
+    def _agree(self, check: LoopCheck, params: Sequence[Tensor]) -> None:
+        "Decide with the others who averages gradients."
+        if self._is_settled or self.against:
+            return
+        asked = self.passes if self.are_averaged or self.may_end_early or self.passes == 1 else self._reported
+        self._reported = self.passes
+        reports = self.workers.compare(self.passes, check.report(params), asked)
+        self._is_settled = None in reports
+        if not reports or self._is_settled:
+            return
+        if self.passes == 1:
+            self._check_start()
+        if (apart := unlike_rates(reports)) and not self._has_told and self.workers.rank == 0:
+            self._has_told = True
+            logger.warning(apart)
+        against = verdict(reports)
+        if against and not self.are_averaged:
+            self._fall_back(params, any(report["needs_exact"] for report in reports))
+        elif self.are_averaged and not against:
+            self.are_averaged = False
+            self._set_mean(params)
+        if against and (against != _ELSEWHERE or self.passes > 2):
+            self.against = against
+            self._tell(against)
 
-
-@patch
-def _agree(self: GradientSharing, check: LoopCheck, params: Sequence[Tensor]) -> None:
-    "Decide with the others who averages gradients."
-    if self._is_settled or self.against:
-        return
-    asked = self.passes if self.are_averaged or self.may_end_early or self.passes == 1 else self._reported
-    self._reported = self.passes
-    reports = self.workers.compare(self.passes, check.report(params), asked)
-    self._is_settled = None in reports
-    if not reports or self._is_settled:
-        return
-    if self.passes == 1:
-        self._check_start()
-    if (apart := unlike_rates(reports)) and not self._has_told and self.workers.rank == 0:
-        self._has_told = True
-        logger.warning(apart)
-    against = verdict(reports)
-    if against and not self.are_averaged:
-        self._fall_back(params, any(report["needs_exact"] for report in reports))
-    elif self.are_averaged and not against:
-        self.are_averaged = False
-        self._set_mean(params)
-    if against and (against != _ELSEWHERE or self.passes > 2):
-        self.against = against
-        self._tell(against)
-
-# %% ../../nbs/distributed/loop_check.ipynb #feb5beec
-@patch
-def _fall_back(self: GradientSharing, params: Sequence[Tensor], needs_exact: bool) -> None:
-    "Keep one model from now on, and average the gradients of this backward pass."
-    self.are_averaged, self.compression = True, "fp32" if needs_exact else self.compression
-    with self.workers.communication():
-        self._share_weights()
-        self._share_loss_scale(params)
-        self._set_mean(params)
-        assert self._mean
-        self._mean.average()
-
-
-@patch
-def _tell(self: GradientSharing, reason: str) -> None:
-    if self.workers.rank == 0:
-        logger.warning(f"falling back to All-Reduce with {self.compression} gradients: {reason}")
-
-
-@patch
-def _share_loss_scale(self: GradientSharing, params: Sequence[Tensor]) -> None:
-    "Take the loss scale of rank 0, before gradients are averaged: until now each worker had its own overflows."
-    scaler = latest_scaler()
-    first = gather(scaler and scaler.state_dict(), self.workers.process_group)[0]
-    if scaler and first:
-        for gradient in (p.grad for p in params if p.grad is not None):
-            gradient.mul_(first["scale"] / scaler.get_scale())
-        scaler.load_state_dict(first)
-
-# %% ../../nbs/distributed/loop_check.ipynb #bf170e98
-@patch
-def note_gradients(self: GradientSharing) -> None:
-    "Remember gradients as backward(), or `clip_grad_norm_`, has left them, if the next step is watched."
-    if self._is_watching and self._check and self._hooks:
-        self._check.keep_gradients(self._hooks.params)
-
-
-@patch
-def begin_step(self: GradientSharing, optimizer: Optimizer) -> None:
-    "See what an optimizer is given, also one inside another."
-    if not (self._check and self._hooks):
-        return
-    self._check.begin_step(optimizer, self._hooks.params)
-    self._is_watching = False
-    if self.are_averaged and self.compression != "fp32" and _is_a(optimizer, "LBFGS"):  # on all workers alike
-        self.compression = "fp32"
-        self._set_mean(self._hooks.params)
-        self._tell(f"{_name_of(optimizer)} needs exact gradients")
-
-
-@patch
-def suit(self: GradientSharing, optimizer: Optimizer) -> bool:
-    "Tell whether an optimizer's squared gradients may be corrected."
-    return self._trusts or fits(optimizer)
-
-
-@patch
-def end_early(self: GradientSharing) -> None:
-    "Let the others go on without this worker's reports."
-    if not self._is_settled:
-        self._is_settled = True
-        self.workers.stop_comparing(self.passes)
-
-
-@patch
-def average_zeros(self: GradientSharing) -> None:
-    "Take part in an average without a gradient of one's own."
-    if self._mean:
-        for p in self._mean.params:
-            p.grad = None
+    def _fall_back(self, params: Sequence[Tensor], needs_exact: bool) -> None:
+        "Keep one model from now on, and average the gradients of this backward pass."
+        self.are_averaged, self.compression = True, "fp32" if needs_exact else self.compression
         with self.workers.communication():
+            self._share_weights()
+            self._share_loss_scale(params)
+            self._set_mean(params)
+            assert self._mean
             self._mean.average()
-            self._buffers.broadcast()
 
-# %% ../../nbs/distributed/loop_check.ipynb #ee774712
-@patch
-def state_dict(self: GradientSharing) -> dict[str, Any]:
-    "What was decided so far, and the error feedback of rounded gradients."
-    mean = self._saved_mean
-    if self.are_averaged and self._mean:
-        with self.workers.communication():
-            mean = {"sizes": [p.numel() for p in self._mean.params], "state": self._mean.state_dict()}
-    return {
-        "passes": self.passes,
-        "are_averaged": self.are_averaged,
-        "against": self.against,
-        "cycle": [self.cycle.passes, *self.cycle.counts],
-        "trusts": self._trusts,
-        "compression": self.compression,
-        "mean": mean,
-    }
+    def _tell(self, reason: str) -> None:
+        if self.workers.rank == 0:
+            logger.warning(f"falling back to All-Reduce with {self.compression} gradients: {reason}")
 
+    def _share_loss_scale(self, params: Sequence[Tensor]) -> None:
+        "Take the loss scale of rank 0, before gradients are averaged: until now each worker had its own overflows."
+        scaler = latest_scaler()
+        first = gather(scaler and scaler.state_dict(), self.workers.process_group)[0]
+        if scaler and first:
+            for gradient in (p.grad for p in params if p.grad is not None):
+                gradient.mul_(first["scale"] / scaler.get_scale())
+            scaler.load_state_dict(first)
 
-@patch
-def load_state_dict(
-    self: GradientSharing,
-    state: dict[str, Any] | None,  # by `state_dict`; None: of a training that gossips
-) -> None:
-    "Go on from a saved state. All workers call it together."
-    state = state or {"passes": 1, "are_averaged": False, "against": ""}
-    self.passes, self.are_averaged, self.against = state["passes"], state["are_averaged"], state["against"]
-    self._trusts = state.get("trusts", self.passes > 0 and not self.are_averaged)
-    if self.are_averaged:
-        self.compression = state.get("compression", "fp32")
-        if self.compression != "fp32":
-            self.workers.find_machine()  # now, for one worker may make the next forward pass alone
-    for hooks in filter(None, (self._hooks, self._mean)):
-        hooks.close()
-    self._check = self._hooks = self._mean = self._reported = None
-    self._saved_mean, self._began, self._passes_before = state.get("mean"), time.monotonic(), self.passes
-    self.cycle = Cycle(*state.get("cycle", ()))
+    def note_gradients(self) -> None:
+        "Remember gradients as backward(), or `clip_grad_norm_`, has left them, if the next step is watched."
+        if self._is_watching and self._check and self._hooks:
+            self._check.keep_gradients(self._hooks.params)
+
+    def begin_step(self, optimizer: Optimizer) -> None:
+        "See what an optimizer is given, also one inside another."
+        if not (self._check and self._hooks):
+            return
+        self._check.begin_step(optimizer, self._hooks.params)
+        self._is_watching = False
+        if self.are_averaged and self.compression != "fp32" and _is_a(optimizer, "LBFGS"):  # on all workers alike
+            self.compression = "fp32"
+            self._set_mean(self._hooks.params)
+            self._tell(f"{_name_of(optimizer)} needs exact gradients")
+
+    def suit(self, optimizer: Optimizer) -> bool:
+        "Tell whether an optimizer's squared gradients may be corrected."
+        return self._trusts or fits(optimizer)
+
+    def end_early(self) -> None:
+        "Let the others go on without this worker's reports."
+        if not self._is_settled:
+            self._is_settled = True
+            self.workers.stop_comparing(self.passes)
+
+    def average_zeros(self) -> None:
+        "Take part in an average without a gradient of one's own."
+        if self._mean:
+            for p in self._mean.params:
+                p.grad = None
+            with self.workers.communication():
+                self._mean.average()
+                self._buffers.broadcast()
+
+    def state_dict(self) -> dict[str, Any]:
+        "What was decided so far, and the error feedback of rounded gradients."
+        mean = self._saved_mean
+        if self.are_averaged and self._mean:
+            with self.workers.communication():
+                mean = {"sizes": [p.numel() for p in self._mean.params], "state": self._mean.state_dict()}
+        return {
+            "passes": self.passes,
+            "are_averaged": self.are_averaged,
+            "against": self.against,
+            "cycle": [self.cycle.passes, *self.cycle.counts],
+            "trusts": self._trusts,
+            "compression": self.compression,
+            "mean": mean,
+        }
+
+    def load_state_dict(
+        self,
+        state: dict[str, Any] | None,  # by `state_dict`; None: of a training that gossips
+    ) -> None:
+        "Go on from a saved state. All workers call it together."
+        state = state or {"passes": 1, "are_averaged": False, "against": ""}
+        self.passes, self.are_averaged, self.against = state["passes"], state["are_averaged"], state["against"]
+        self._trusts = state.get("trusts", self.passes > 0 and not self.are_averaged)
+        if self.are_averaged:
+            self.compression = state.get("compression", "fp32")
+            if self.compression != "fp32":
+                self.workers.find_machine()  # now, for one worker may make the next forward pass alone
+        for hooks in filter(None, (self._hooks, self._mean)):
+            hooks.close()
+        self._check = self._hooks = self._mean = self._reported = None
+        self._saved_mean, self._began, self._passes_before = state.get("mean"), time.monotonic(), self.passes
+        self.cycle = Cycle(*state.get("cycle", ()))

@@ -16,7 +16,6 @@ from typing import Any
 from weakref import WeakMethod
 
 import torch
-from fastcore.basics import patch
 from loguru import logger
 from torch import Tensor, nn
 from torch.distributed import DistError, PrefixStore
@@ -208,352 +207,301 @@ class LoopMonitor:
         "A number that is smaller on a worker for whose message another waits."
         return self.gradients.passes + self._idle_steps + sum(b.steps + b.rounds for b in self._buckets)
 
-# %% ../../nbs/distributed/loop_monitor.ipynb #df1b86e8
-@patch
-def check_step(self: LoopMonitor, optimizer: Optimizer) -> None:
-    "See whether gossip fits an optimizer and its gradients, before its step."
-    self.gradients.begin_step(optimizer)
+    def check_step(self, optimizer: Optimizer) -> None:
+        "See whether gossip fits an optimizer and its gradients, before its step."
+        self.gradients.begin_step(optimizer)
 
-
-@patch
-def begin_step(self: LoopMonitor, optimizer: Optimizer) -> None:
-    "Mix in what has arrived, before an optimizer steps."
-    if self.is_averaged:
-        raise UserError("an optimizer steps inside `with model.averaged()`; move the step out of that block.")
-    if self._workers.machine and not self.model.require_backward_grad_sync:
-        raise UserError(
-            "an optimizer steps inside `no_sync()`, but the workers of a machine take the same steps; "
-            "move the step out of that block, or set between='workers'."
-        )
-    self._is_corrected = False
-    if self.gradients.are_averaged:
-        return
-    with self._workers.communication():
-        self._notify_join()
-        self.send_late()
-        if self._is_new_turn:  # the forward pass was in eval mode, or bypassed the wrapper
-            self._finish_rounds()
-        if self.loaded.was_replaced and self._buckets and self.loaded.have_all_loaded(self.gradients.passes):
-            for bucket in self._buckets:
-                self.optimizers.remember_weights(bucket)
-        buckets = self.optimizers.buckets_of(optimizer)
-        self.loaded.has_new_weights = self.loaded.has_new_state = False
-        _apply_deferred(buckets)
-        self._engine.before_update(buckets, self.model.require_backward_grad_sync)
-
-
-@patch
-def end_step(self: LoopMonitor, optimizer: Optimizer) -> None:
-    "Send the new weights, after an optimizer has stepped them."
-    self.gradients.cycle.step()
-    self.exchanged_for += 1
-    self._is_within_step = False
-    self._watch_module()
-    if self.model.require_backward_grad_sync and not self.gradients.are_averaged:
+    def begin_step(self, optimizer: Optimizer) -> None:
+        "Mix in what has arrived, before an optimizer steps."
+        if self.is_averaged:
+            raise UserError("an optimizer steps inside `with model.averaged()`; move the step out of that block.")
+        if self._workers.machine and not self.model.require_backward_grad_sync:
+            raise UserError(
+                "an optimizer steps inside `no_sync()`, but the workers of a machine take the same steps; "
+                "move the step out of that block, or set between='workers'."
+            )
+        self._is_corrected = False
+        if self.gradients.are_averaged:
+            return
         with self._workers.communication():
-            buckets = self.optimizers.buckets_of(optimizer)
-            self._stepped = [*(() if self._is_new_turn else self._stepped), buckets]
-            self._is_new_turn = False
-            self._send(buckets)
-
-
-@patch
-def _notify_join(self: LoopMonitor, is_early: bool = False) -> None:
-    "Tell workers without batches of a step, once."
-    if not self._has_notified:
-        Join.notify_join_context(self.model)
-    self._has_notified = is_early
-
-# %% ../../nbs/distributed/loop_monitor.ipynb #daa10da6
-@patch
-def _exchange_without_update(self: LoopMonitor) -> None:
-    "Do what the others do in a step that this worker has left out."
-    if self.is_averaged:
-        return
-    with self._workers.communication():
-        self.send_late()
-        for buckets in self._stepped:
             self._notify_join()
-            with _deferred([bucket for bucket in buckets if bucket.is_sent_late]):
-                self._engine.before_update(buckets, has_gradients=False)
-                self._engine.after_update(buckets)
+            self.send_late()
+            if self._is_new_turn:  # the forward pass was in eval mode, or bypassed the wrapper
+                self._finish_rounds()
+            if self.loaded.was_replaced and self._buckets and self.loaded.have_all_loaded(self.gradients.passes):
+                for bucket in self._buckets:
+                    self.optimizers.remember_weights(bucket)
+            buckets = self.optimizers.buckets_of(optimizer)
+            self.loaded.has_new_weights = self.loaded.has_new_state = False
+            _apply_deferred(buckets)
+            self._engine.before_update(buckets, self.model.require_backward_grad_sync)
 
+    def end_step(self, optimizer: Optimizer) -> None:
+        "Send the new weights, after an optimizer has stepped them."
+        self.gradients.cycle.step()
+        self.exchanged_for += 1
+        self._is_within_step = False
+        self._watch_module()
+        if self.model.require_backward_grad_sync and not self.gradients.are_averaged:
+            with self._workers.communication():
+                buckets = self.optimizers.buckets_of(optimizer)
+                self._stepped = [*(() if self._is_new_turn else self._stepped), buckets]
+                self._is_new_turn = False
+                self._send(buckets)
 
-@patch
-def _send(self: LoopMonitor, buckets: list[GossipBucket]) -> None:
-    "Start the exchange of the buckets whose phase has come, at once or when the loop has changed their weights."
-    due = [bucket for bucket in buckets if self._engine.algorithm.is_due(bucket)]
-    for bucket in due:
-        if self._uses_nccl:  # all ranks must launch in one order, and only some may have seen a change
-            bucket.is_sent_late = False
-        elif bucket.is_sent_late:
-            bucket.note_weights()
-            self._late.append(bucket)
-    self._engine.after_update([bucket for bucket in due if not bucket.is_sent_late])
-
-
-@patch
-def send_late(self: LoopMonitor) -> None:
-    "Start the exchanges that waited for the loop to change weights."
-    if self._late:
-        for bucket in self._late:
-            bucket.is_sent_late = bucket.is_changed(is_training=True)
-        late, self._late = self._late, []
-        with self._workers.communication():
-            self._engine.after_update(late)
-
-
-@patch
-def _finish_rounds(self: LoopMonitor) -> None:
-    "Run the remaining gossip rounds, which needs all workers. Weights that the loop has set stay until the update."
-    if unfinished := [bucket for bucket in self._buckets if bucket.rounds_left]:
-        may_mix = self.allows_mixing()
-        with self._workers.communication(), _deferred([b for b in unfinished if b.is_sent_late or not may_mix]):
-            self._engine.finish_rounds(unfinished)
-
-
-@patch
-def meet(self: LoopMonitor, call: str) -> None:
-    "Wait for the others at a call. Who has left out the latest steps exchanges as often as they did."
-    self.send_late()
-    everyone = self._workers.meet(call, [bucket.steps for bucket in self._buckets], self._finish_rounds)
-    most = [max(steps) for steps in zip(*everyone)]
-    with self._workers.communication():
-        while behind := [bucket for bucket, steps in zip(self._buckets, most) if bucket.steps < steps]:
-            self._engine.before_update(behind, has_gradients=False)  # step by step, as the others sent them
-            self._engine.after_update(behind)
-            self._finish_rounds()
-            self.gradients.cycle.forward()  # the next forward pass must not catch up again
-
-# %% ../../nbs/distributed/loop_monitor.ipynb #eb127e0c
-@patch
-def before_forward(self: LoopMonitor) -> None:
-    "Catch up with the peers, and prepare for a backward pass or an evaluation."
-    self._direct_call.stop()
-    if self._lookout and self.gradients.passes:  # a copy of the model that is not trained needs none
-        self._lookout.start()
-        self._lookout = None
-    self.buffers.exchange(self.gradients.passes)
-    if not torch.is_grad_enabled():
-        if not self._workers.machine:
-            self.model.finish_pending()
-        return self._begin_evaluation(self.model.training)
-    is_synced, self._is_within_step = self.model.require_backward_grad_sync, True
-    if self._workers.size > 1:
-        self.gradients.may_end_early = self.model._join_config.enable
-        if self.gradients.are_averaged and is_synced:
+    def _notify_join(self, is_early: bool = False) -> None:
+        "Tell workers without batches of a step, once."
+        if not self._has_notified:
             Join.notify_join_context(self.model)
-        self._engine.weights = list(shared_parameters(self.model.module).values())
-        self.gradients.before_forward([p for p in self._engine.weights if p.requires_grad], is_synced)
-    if is_synced and not self.gradients.are_averaged:
-        if self.gradients.cycle.forward():
-            self._exchange_without_update()
-        self._is_new_turn = True
-        if self.gradients.may_end_early and self.gradients.compares_next:  # who has ended must say so first
-            self._notify_join(is_early=True)
-    self.send_late()
-    if self.model.training and any(bucket.rounds_left for bucket in self._buckets):
-        self._notify_join(is_early=True)  # workers without batches take part in these rounds
-        self._finish_rounds()
+        self._has_notified = is_early
 
+    def _exchange_without_update(self) -> None:
+        "Do what the others do in a step that this worker has left out."
+        if self.is_averaged:
+            return
+        with self._workers.communication():
+            self.send_late()
+            for buckets in self._stepped:
+                self._notify_join()
+                with _deferred([bucket for bucket in buckets if bucket.is_sent_late]):
+                    self._engine.before_update(buckets, has_gradients=False)
+                    self._engine.after_update(buckets)
 
-@patch
-def allows_mixing(self: LoopMonitor) -> bool:
-    "Tell whether pending messages belong to the present weights; look first whether the loop has changed those."
-    if self.loaded.was_replaced or self.is_averaged:
-        return False
-    self.note_changes(torch.is_grad_enabled())
-    return True
+    def _send(self, buckets: list[GossipBucket]) -> None:
+        "Start the exchange of the buckets whose phase has come, at once or when the loop has changed their weights."
+        due = [bucket for bucket in buckets if self._engine.algorithm.is_due(bucket)]
+        for bucket in due:
+            if self._uses_nccl:  # all ranks must launch in one order, and only some may have seen a change
+                bucket.is_sent_late = False
+            elif bucket.is_sent_late:
+                bucket.note_weights()
+                self._late.append(bucket)
+        self._engine.after_update([bucket for bucket in due if not bucket.is_sent_late])
 
+    def send_late(self) -> None:
+        "Start the exchanges that waited for the loop to change weights."
+        if self._late:
+            for bucket in self._late:
+                bucket.is_sent_late = bucket.is_changed(is_training=True)
+            late, self._late = self._late, []
+            with self._workers.communication():
+                self._engine.after_update(late)
 
-@patch
-def after_forward(self: LoopMonitor, args: Any, kwargs: Any) -> None:
-    "Tell what the model has done to its buffers from what the loop will do."
-    self.buffers.note()
-    if torch.is_grad_enabled():
-        self.latest_inputs.keep(args, kwargs)
+    def _finish_rounds(self) -> None:
+        "Run the remaining gossip rounds, which needs all workers. Weights that the loop has set stay until the update."
+        if unfinished := [bucket for bucket in self._buckets if bucket.rounds_left]:
+            may_mix = self.allows_mixing()
+            with self._workers.communication(), _deferred([b for b in unfinished if b.is_sent_late or not may_mix]):
+                self._engine.finish_rounds(unfinished)
 
+    def meet(self, call: str) -> None:
+        "Wait for the others at a call. Who has left out the latest steps exchanges as often as they did."
+        self.send_late()
+        everyone = self._workers.meet(call, [bucket.steps for bucket in self._buckets], self._finish_rounds)
+        most = [max(steps) for steps in zip(*everyone)]
+        with self._workers.communication():
+            while behind := [bucket for bucket, steps in zip(self._buckets, most) if bucket.steps < steps]:
+                self._engine.before_update(behind, has_gradients=False)  # step by step, as the others sent them
+                self._engine.after_update(behind)
+                self._finish_rounds()
+                self.gradients.cycle.forward()  # the next forward pass must not catch up again
 
-@patch
-def note_changes(self: LoopMonitor, is_training: bool) -> None:
-    "Look whether the loop has changed weights after the optimizer's step."
-    for bucket in self._buckets:
-        if bucket.pending and not bucket.is_sent_late:
-            bucket.is_sent_late = bucket.is_changed(is_training)
+    def before_forward(self) -> None:
+        "Catch up with the peers, and prepare for a backward pass or an evaluation."
+        self._direct_call.stop()
+        if self._lookout and self.gradients.passes:  # a copy of the model that is not trained needs none
+            self._lookout.start()
+            self._lookout = None
+        self.buffers.exchange(self.gradients.passes)
+        if not torch.is_grad_enabled():
+            if not self._workers.machine:
+                self.model.finish_pending()
+            return self._begin_evaluation(self.model.training)
+        is_synced, self._is_within_step = self.model.require_backward_grad_sync, True
+        if self._workers.size > 1:
+            self.gradients.may_end_early = self.model._join_config.enable
+            if self.gradients.are_averaged and is_synced:
+                Join.notify_join_context(self.model)
+            self._engine.weights = list(shared_parameters(self.model.module).values())
+            self.gradients.before_forward([p for p in self._engine.weights if p.requires_grad], is_synced)
+        if is_synced and not self.gradients.are_averaged:
+            if self.gradients.cycle.forward():
+                self._exchange_without_update()
+            self._is_new_turn = True
+            if self.gradients.may_end_early and self.gradients.compares_next:  # who has ended must say so first
+                self._notify_join(is_early=True)
+        self.send_late()
+        if self.model.training and any(bucket.rounds_left for bucket in self._buckets):
+            self._notify_join(is_early=True)  # workers without batches take part in these rounds
+            self._finish_rounds()
 
-# %% ../../nbs/distributed/loop_monitor.ipynb #bb41f0f5
-@patch
-def _watch_module(self: LoopMonitor) -> None:
-    "Be told if the module is called without its wrapper, until the next forward pass."
-    if not (self.gradients.are_averaged or self._is_within_step):
-        self._direct_call.start()
+    def allows_mixing(self) -> bool:
+        "Tell whether pending messages belong to the present weights; look first whether the loop has changed those."
+        if self.loaded.was_replaced or self.is_averaged:
+            return False
+        self.note_changes(torch.is_grad_enabled())
+        return True
 
-
-@patch
-def _called_directly(self: LoopMonitor) -> None:
-    "Take a call of the module, or of a part of it, for one of the wrapper if it begins an evaluation."
-    if torch.is_grad_enabled():
-        self._is_new_turn = True
-    elif self._workers.are_connected:
-        self._begin_evaluation(self.model.module.training, max(self.gradients.cycle.counts, default=1))
-
-
-@patch
-def _begin_evaluation(
-    self: LoopMonitor,
-    is_training: bool,  # the mode of what is called
-    every: int = 1,  # backward passes between two calls that are part of the training
-) -> None:
-    "Have all workers evaluate their mean, if all evaluate now, as they did the time before."
-    now, before = self.gradients.passes, self._evaluated
-    is_part_of_training = self._is_within_step or (is_training and now - self._without_gradients <= every)
-    self._without_gradients = now
-    if is_part_of_training:  # such as a teacher's pass
-        return
-    steps_since_average = now - before  # counted in backward passes
-    if steps_since_average <= 3 or self.gradients.are_averaged or self.is_averaged or not self._buckets:
-        return
-    is_cheap = sum(len(bucket.flat) for bucket in self._buckets) < _SMALL or steps_since_average >= _SELDOM
-    if not is_cheap:
-        return
-    self._evaluated, are_together = now, False
-    with suppress(DistError):  # the store has ended with rank 0, and this worker evaluates alone
-        self.buffers.exchange(now)
-        are_together = self._workers.all_ranks_reached(
-            "evaluate", now, before, self.gradients.time_to_meet, self.loaded.was_replaced
-        )
-    if are_together:
-        self.buffers.exchange(now, is_due=True)
-        self._take_mean()
-
-
-@patch
-@contextmanager
-def unwatched(self: LoopMonitor) -> Generator[None]:
-    "Meanwhile, take neither calls of the module nor changes of its buffers for the loop's."
-    self._direct_call.stop()
-    self.buffers.exchange(self.gradients.passes)
-    try:
-        yield
-    finally:
+    def after_forward(self, args: Any, kwargs: Any) -> None:
+        "Tell what the model has done to its buffers from what the loop will do."
         self.buffers.note()
+        if torch.is_grad_enabled():
+            self.latest_inputs.keep(args, kwargs)
+
+    def note_changes(self, is_training: bool) -> None:
+        "Look whether the loop has changed weights after the optimizer's step."
+        for bucket in self._buckets:
+            if bucket.pending and not bucket.is_sent_late:
+                bucket.is_sent_late = bucket.is_changed(is_training)
+
+    def _watch_module(self) -> None:
+        "Be told if the module is called without its wrapper, until the next forward pass."
+        if not (self.gradients.are_averaged or self._is_within_step):
+            self._direct_call.start()
+
+    def _called_directly(self) -> None:
+        "Take a call of the module, or of a part of it, for one of the wrapper if it begins an evaluation."
+        if torch.is_grad_enabled():
+            self._is_new_turn = True
+        elif self._workers.are_connected:
+            self._begin_evaluation(self.model.module.training, max(self.gradients.cycle.counts, default=1))
+
+    def _begin_evaluation(
+        self,
+        is_training: bool,  # the mode of what is called
+        every: int = 1,  # backward passes between two calls that are part of the training
+    ) -> None:
+        "Have all workers evaluate their mean, if all evaluate now, as they did the time before."
+        now, before = self.gradients.passes, self._evaluated
+        is_part_of_training = self._is_within_step or (is_training and now - self._without_gradients <= every)
+        self._without_gradients = now
+        if is_part_of_training:  # such as a teacher's pass
+            return
+        steps_since_average = now - before  # counted in backward passes
+        if steps_since_average <= 3 or self.gradients.are_averaged or self.is_averaged or not self._buckets:
+            return
+        is_cheap = sum(len(bucket.flat) for bucket in self._buckets) < _SMALL or steps_since_average >= _SELDOM
+        if not is_cheap:
+            return
+        self._evaluated, are_together = now, False
+        with suppress(DistError):  # the store has ended with rank 0, and this worker evaluates alone
+            self.buffers.exchange(now)
+            are_together = self._workers.all_ranks_reached(
+                "evaluate", now, before, self.gradients.time_to_meet, self.loaded.was_replaced
+            )
+        if are_together:
+            self.buffers.exchange(now, is_due=True)
+            self._take_mean()
+
+    @contextmanager
+    def unwatched(self) -> Generator[None]:
+        "Meanwhile, take neither calls of the module nor changes of its buffers for the loop's."
+        self._direct_call.stop()
+        self.buffers.exchange(self.gradients.passes)
+        try:
+            yield
+        finally:
+            self.buffers.note()
+            self._watch_module()
+
+    def _take_mean(self) -> None:
+        "Replace the weights by their mean for good, unless all workers have just loaded the same."
+        weights = trained_parameters(self.model.module)
+        with self._workers.communication():
+            if self.loaded.was_replaced and self._workers.have_same(weights):
+                return
+            self._engine.end_overlap()
+            if not self._workers.machine:
+                self.model.finish_pending()
+            is_edited = any(
+                b.stream and (b.is_sent_late or self.loaded.was_replaced) for b in self._buckets
+            )  # by the loop
+            keeps_weights = self._engine.mixing_keeps_mean or is_edited
+            (self._mix_and_keep if keeps_weights else self._engine.mix_all)(self._buckets)
+            self._workers.average([*weights, *self.buffers.to_average])
+            self.latest_inputs.measure(self._workers.average)
+            self.buffers.note()
+            for bucket in self._buckets:
+                bucket.read_weights()
+                if not bucket.is_sent_late:
+                    bucket.note_weights()
+
+    def _mix_and_keep(self, buckets: list[GossipBucket]) -> None:
+        "Bring compressions up to date with the messages that are pending, and leave the weights as they are."
+        for bucket in buckets:
+            if bucket.pending:
+                bucket.read_weights()
+                own = bucket.flat.clone()
+                self._engine.algorithm.mix(bucket)
+                bucket.flat.copy_(own)
+                bucket.write_weights()
+
+    def _share_weights(self) -> None:
+        "Give all workers the same weights and the same state of optimizers, and forget what they have exchanged."
+        for bucket in self._buckets:
+            bucket.wait()
+            bucket.pending = None
+        if self._buckets or self.gradients.passes > 1:
+            self._workers.average(trained_parameters(self.model.module))
+        if self._buckets:
+            self._workers.share_states(self.optimizers.by_name(), shared_parameters(self.model.module))
+        for known in (self.optimizers, self._late, self._stepped):
+            known.clear()
+        self._has_notified = False
+
+    def state_dict(self) -> dict[str, Any]:
+        "What decides when and how workers average: the latest evaluation, the latest step, and BatchNorm's inputs."
+        return {
+            "evaluated": self._evaluated,
+            "without_gradients": self._without_gradients,
+            "stepped": [[bucket.names[0] for bucket in buckets] for buckets in self._stepped],
+            "norms": self.latest_inputs.state_dict(),
+        }
+
+    def load_state_dict(
+        self,
+        state: dict[str, Any] | None,  # by `state_dict`; None: saved by a release that had none
+    ) -> None:
+        "Resume, once the buckets are there. All workers call it together."
+        if state:
+            self._evaluated, self._without_gradients = state["evaluated"], state["without_gradients"]
+            self._stepped = [[b for b in self._buckets if b.names[0] in names] for names in state["stepped"]]
+            self.latest_inputs.load_state_dict(state["norms"], self._workers.device)
+        self._workers.restart("evaluate", self._evaluated)
+        self._workers.meet("load_gossip_state_dict()")
+        self.loaded.note_state()
         self._watch_module()
 
-# %% ../../nbs/distributed/loop_monitor.ipynb #10d78e1e
-@patch
-def _take_mean(self: LoopMonitor) -> None:
-    "Replace the weights by their mean for good, unless all workers have just loaded the same."
-    weights = trained_parameters(self.model.module)
-    with self._workers.communication():
-        if self.loaded.was_replaced and self._workers.have_same(weights):
-            return
-        self._engine.end_overlap()
-        if not self._workers.machine:
-            self.model.finish_pending()
-        is_edited = any(b.stream and (b.is_sent_late or self.loaded.was_replaced) for b in self._buckets)  # by the loop
-        keeps_weights = self._engine.mixing_keeps_mean or is_edited
-        (self._mix_and_keep if keeps_weights else self._engine.mix_all)(self._buckets)
-        self._workers.average([*weights, *self.buffers.to_average])
-        self.latest_inputs.measure(self._workers.average)
-        self.buffers.note()
-        for bucket in self._buckets:
-            bucket.read_weights()
-            if not bucket.is_sent_late:
-                bucket.note_weights()
+    def _observe(self, loss_scale: Tensor | None = None) -> None:
+        "Have new gradients looked at, once."
+        if self.gradients.are_new:
+            self._engine.observe_noise(loss_scale)
+            self.gradients.are_new = False
+            if self._workers.rank == 0:
+                _tell_of_correction(self._workers.models)
 
+    @property
+    def _has_noise(self) -> bool:
+        return self._engine.corrects_noise and not self.gradients.are_averaged
 
-@patch
-def _mix_and_keep(self: LoopMonitor, buckets: list[GossipBucket]) -> None:
-    "Bring compressions up to date with the messages that are pending, and leave the weights as they are."
-    for bucket in buckets:
-        if bucket.pending:
-            bucket.read_weights()
-            own = bucket.flat.clone()
-            self._engine.algorithm.mix(bucket)
-            bucket.flat.copy_(own)
-            bucket.write_weights()
+    def kept_length(self, weights: list[Tensor]) -> Tensor | float:
+        "The share of these weights' gradient's length that the workers' mean keeps; 1 if they are of another model."
+        ids = {id(p) for p in self._engine.weights} if self._has_noise else ()
+        if not any(id(p) in ids for p in weights):
+            return 1.0
+        self._observe()
+        return self._engine.noise.kept.sqrt()
 
+    def note_clipping(self) -> None:
+        "Take what `clip_grad_norm_` did to gradients for harmless."
+        self.gradients.note_gradients()
 
-@patch
-def _share_weights(self: LoopMonitor) -> None:
-    "Give all workers the same weights and the same state of optimizers, and forget what they have exchanged."
-    for bucket in self._buckets:
-        bucket.wait()
-        bucket.pending = None
-    if self._buckets or self.gradients.passes > 1:
-        self._workers.average(trained_parameters(self.model.module))
-    if self._buckets:
-        self._workers.share_states(self.optimizers.by_name(), shared_parameters(self.model.module))
-    for known in (self.optimizers, self._late, self._stepped):
-        known.clear()
-    self._has_notified = False
-
-# %% ../../nbs/distributed/loop_monitor.ipynb #43bdfc45
-@patch
-def state_dict(self: LoopMonitor) -> dict[str, Any]:
-    "What decides when and how workers average: the latest evaluation, the latest step, and BatchNorm's inputs."
-    return {
-        "evaluated": self._evaluated,
-        "without_gradients": self._without_gradients,
-        "stepped": [[bucket.names[0] for bucket in buckets] for buckets in self._stepped],
-        "norms": self.latest_inputs.state_dict(),
-    }
-
-
-@patch
-def load_state_dict(
-    self: LoopMonitor,
-    state: dict[str, Any] | None,  # by `state_dict`; None: saved by a release that had none
-) -> None:
-    "Resume, once the buckets are there. All workers call it together."
-    if state:
-        self._evaluated, self._without_gradients = state["evaluated"], state["without_gradients"]
-        self._stepped = [[b for b in self._buckets if b.names[0] in names] for names in state["stepped"]]
-        self.latest_inputs.load_state_dict(state["norms"], self._workers.device)
-    self._workers.restart("evaluate", self._evaluated)
-    self._workers.meet("load_gossip_state_dict()")
-    self.loaded.note_state()
-    self._watch_module()
-
-# %% ../../nbs/distributed/loop_monitor.ipynb #e9033447
-@patch
-def _observe(self: LoopMonitor, loss_scale: Tensor | None = None) -> None:
-    "Have new gradients looked at, once."
-    if self.gradients.are_new:
-        self._engine.observe_noise(loss_scale)
-        self.gradients.are_new = False
-        if self._workers.rank == 0:
-            _tell_of_correction(self._workers.models)
-
-
-@patch(as_prop=True)
-def _has_noise(self: LoopMonitor) -> bool:
-    return self._engine.corrects_noise and not self.gradients.are_averaged
-
-
-@patch
-def kept_length(self: LoopMonitor, weights: list[Tensor]) -> Tensor | float:
-    "The share of these weights' gradient's length that the workers' mean keeps; 1 if they are of another model."
-    ids = {id(p) for p in self._engine.weights} if self._has_noise else ()
-    if not any(id(p) in ids for p in weights):
-        return 1.0
-    self._observe()
-    return self._engine.noise.kept.sqrt()
-
-
-@patch
-def note_clipping(self: LoopMonitor) -> None:
-    "Take what `clip_grad_norm_` did to gradients for harmless."
-    self.gradients.note_gradients()
-
-
-@patch
-def correct(self: LoopMonitor, optimizer: Optimizer, after_step: bool) -> None:
-    "Have the noise taken out of an optimizer's second moment, once a step, where that is known to fit."
-    suits = self._has_noise and remembers_squares(optimizer) and self.gradients.suit(optimizer)
-    if suits and not (self._is_corrected or shares_moment(optimizer)):
-        self._observe(None if after_step else getattr(optimizer, "grad_scale", None))  # a fused one unscales itself
-        self._is_corrected = self._engine.remove_noise(optimizer, after_step)
+    def correct(self, optimizer: Optimizer, after_step: bool) -> None:
+        "Have the noise taken out of an optimizer's second moment, once a step, where that is known to fit."
+        suits = self._has_noise and remembers_squares(optimizer) and self.gradients.suit(optimizer)
+        if suits and not (self._is_corrected or shares_moment(optimizer)):
+            self._observe(None if after_step else getattr(optimizer, "grad_scale", None))  # a fused one unscales itself
+            self._is_corrected = self._engine.remove_noise(optimizer, after_step)
 
 # %% ../../nbs/distributed/loop_monitor.ipynb #ebebfd46
 def _scaler_step(step: Callable, scaler: Any, optimizer: Optimizer, *args: Any, **kwargs: Any) -> float | None:

@@ -10,7 +10,6 @@ import weakref
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from fastcore.basics import patch
 from torch import Tensor
 from torch.optim import Optimizer
 
@@ -70,53 +69,45 @@ class OptimizerBuckets:
             self.add_buckets(new, optimizer)
         return [bucket for bucket in self._buckets if id(bucket.params[0]) in ids]
 
-# %% ../../nbs/distributed/optimizer_buckets.ipynb #81e3f477
-@patch
-def add_buckets(
-    self: OptimizerBuckets,
-    named: Sequence[tuple[str, Tensor]],  # weights of one optimizer, in the order of the forward pass
-    optimizer: Optimizer | None = None,  # that one; None: it is looked for
-) -> None:
-    "Make buckets."
-    self._workers.check_alike("optimizer.step()", {f"the weight {name}": "stepped" for name, _ in named})
-    stepper: Any = optimizer or next(optimizers_of(p for _, p in named), None)
-    channels = 2 if shares_moment(stepper) else 1
-    buckets = self._engine.new_buckets(named, channels)
-    for bucket in buckets:
-        bucket.may_change = True
-        if channels == 2:
-            bucket.moment = SharedMoment(stepper, bucket.params, bucket.channel + 1)
-    self._engine.connect(buckets)
-    for bucket in buckets:
-        self.remember_weights(bucket)
+    def add_buckets(
+        self,
+        named: Sequence[tuple[str, Tensor]],  # weights of one optimizer, in the order of the forward pass
+        optimizer: Optimizer | None = None,  # that one; None: it is looked for
+    ) -> None:
+        "Make buckets."
+        self._workers.check_alike("optimizer.step()", {f"the weight {name}": "stepped" for name, _ in named})
+        stepper: Any = optimizer or next(optimizers_of(p for _, p in named), None)
+        channels = 2 if shares_moment(stepper) else 1
+        buckets = self._engine.new_buckets(named, channels)
+        for bucket in buckets:
+            bucket.may_change = True
+            if channels == 2:
+                bucket.moment = SharedMoment(stepper, bucket.params, bucket.channel + 1)
+        self._engine.connect(buckets)
+        for bucket in buckets:
+            self.remember_weights(bucket)
 
+    def remember_weights(self, bucket: GossipBucket) -> None:
+        "Have all workers begin to remember each other's weights, with those of the first."
+        bucket.wait()
+        bucket.pending, bucket.rounds_left = None, 0
+        bucket.memory.pop("deferred", None)
+        bucket.read_weights()
+        reference = bucket.flat.clone()
+        self._workers.synchronize([reference])
+        bucket.flat[bucket.padding] = reference[bucket.padding]
+        self._engine.begin_exchanges(bucket, reference)
 
-@patch
-def remember_weights(self: OptimizerBuckets, bucket: GossipBucket) -> None:
-    "Have all workers begin to remember each other's weights, with those of the first."
-    bucket.wait()
-    bucket.pending, bucket.rounds_left = None, 0
-    bucket.memory.pop("deferred", None)
-    bucket.read_weights()
-    reference = bucket.flat.clone()
-    self._workers.synchronize([reference])
-    bucket.flat[bucket.padding] = reference[bucket.padding]
-    self._engine.begin_exchanges(bucket, reference)
+    def by_name(self) -> dict[str, Optimizer]:
+        "All optimizers that hold weights of this model, also those within others, by class and first weight."
+        names = {id(p): name for name, p in shared_parameters(self._engine.module).items()}
+        found = {}
+        for optimizer in optimizers_of(shared_parameters(self._engine.module).values()):
+            first = next(names[id(p)] for p in weights_of(optimizer) if id(p) in names)
+            found[f"{type(optimizer).__name__} of {first}"] = optimizer
+        return found
 
-
-@patch
-def by_name(self: OptimizerBuckets) -> dict[str, Optimizer]:
-    "All optimizers that hold weights of this model, also those within others, by class and first weight."
-    names = {id(p): name for name, p in shared_parameters(self._engine.module).items()}
-    found = {}
-    for optimizer in optimizers_of(shared_parameters(self._engine.module).values()):
-        first = next(names[id(p)] for p in weights_of(optimizer) if id(p) in names)
-        found[f"{type(optimizer).__name__} of {first}"] = optimizer
-    return found
-
-
-@patch
-def clear(self: OptimizerBuckets) -> None:
-    "Drop all buckets."
-    self._buckets.clear()
-    self._stepped_by.clear()
+    def clear(self) -> None:
+        "Drop all buckets."
+        self._buckets.clear()
+        self._stepped_by.clear()

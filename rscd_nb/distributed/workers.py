@@ -15,7 +15,6 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from fastcore.basics import patch
 from torch import Tensor
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_flatten, tree_leaves, tree_map, tree_unflatten
@@ -104,225 +103,196 @@ class Workers:
         "What they write down about this model."
         return dist.PrefixStore(f"model-{self._number}", self._store)
 
-# %% ../../nbs/distributed/workers.ipynb #84bbc72e
-@patch
-def meet(
-    self: Workers,
-    call: str,  # that all make, as the user writes it
-    mine: Any = None,  # to show the others; JSON
-    meanwhile: Callable[[], None] | None = None,  # work that the others may need in order to come
-) -> list[Any]:  # what each has brought; raises UserError
-    "Wait until all workers have come to the same call."
-    if self.size == 1:
-        return [mine]
-    self._meetings += 1
-    store: Any = self.store
-    keys = [f"meeting-{self._meetings}/{rank}" for rank in range(self.size)]
-    store.set(keys[self.rank], json.dumps([call, mine]))
-    if meanwhile:
-        meanwhile()
-    self._await(call, store, keys)
-    store.delete_key(f"meeting-{self._meetings - 1}/{self.rank}")  # all have read it
-    calls, brought = zip(*(json.loads(value) for value in store.multi_get(keys)))
-    for rank, other in enumerate(calls):
-        if other != calls[0]:
-            where = f"worker 0 called {calls[0]}, but worker {rank} called {other}"
-            raise UserError(f"{where}; all workers must make these calls in the same order.")
-    return list(brought)
+    def meet(
+        self,
+        call: str,  # that all make, as the user writes it
+        mine: Any = None,  # to show the others; JSON
+        meanwhile: Callable[[], None] | None = None,  # work that the others may need in order to come
+    ) -> list[Any]:  # what each has brought; raises UserError
+        "Wait until all workers have come to the same call."
+        if self.size == 1:
+            return [mine]
+        self._meetings += 1
+        store: Any = self.store
+        keys = [f"meeting-{self._meetings}/{rank}" for rank in range(self.size)]
+        store.set(keys[self.rank], json.dumps([call, mine]))
+        if meanwhile:
+            meanwhile()
+        self._await(call, store, keys)
+        store.delete_key(f"meeting-{self._meetings - 1}/{self.rank}")  # all have read it
+        calls, brought = zip(*(json.loads(value) for value in store.multi_get(keys)))
+        for rank, other in enumerate(calls):
+            if other != calls[0]:
+                where = f"worker 0 called {calls[0]}, but worker {rank} called {other}"
+                raise UserError(f"{where}; all workers must make these calls in the same order.")
+        return list(brought)
 
+    def _await(self, call: str, store: dist.Store, keys: list[str]) -> None:  # a key for each worker
+        "Wait until all workers have written what a call of theirs writes."
+        wait, pause = split_timeout(self.timeout)[0].total_seconds(), 0.0005
+        end = time.monotonic() + wait
+        while not store.check(keys):
+            if time.monotonic() > end:
+                raise self._not_come(call, [rank for rank, key in enumerate(keys) if not store.check([key])], wait)
+            time.sleep(pause)
+            pause = min(2 * pause, 0.05)
 
-@patch
-def _await(self: Workers, call: str, store: dist.Store, keys: list[str]) -> None:  # a key for each worker
-    "Wait until all workers have written what a call of theirs writes."
-    wait, pause = split_timeout(self.timeout)[0].total_seconds(), 0.0005
-    end = time.monotonic() + wait
-    while not store.check(keys):
-        if time.monotonic() > end:
-            raise self._not_come(call, [rank for rank, key in enumerate(keys) if not store.check([key])], wait)
-        time.sleep(pause)
-        pause = min(2 * pause, 0.05)
+    def _not_come(self, call: str, missing: list[int], wait: float) -> PeerSilent:
+        "The sentence for workers that did not come to a call, which others that wait for a message will say, too."
+        who = f"worker{'s' * (len(missing) > 1)} {', '.join(map(str, missing))}"
+        why = "all workers must make this call, so it cannot be inside `if rank == 0:`"
+        sentence = (
+            f"{call} timed out after {wait:.0f} s waiting for {who}: {why}. If they were only slow, raise timeout."
+        )
+        self._store.compare_set("verdict", "", sentence)
+        return PeerSilent(sentence)
 
+    def check_alike(
+        self,
+        call: str,  # that all make, as the user writes it
+        mine: dict[str, Any] | str,  # what must be the same on all workers, or the sentence of a mistake
+    ) -> None:  # raises UserError on all workers, or on none
+        "Compare the workers."
+        self.meet(call)
+        workers = gather(mine, self.process_group)
+        for found in workers:
+            if isinstance(found, str):
+                raise UserError(found)
+        for rank, other in enumerate(workers):
+            for key in [*workers[0], *other]:
+                first, here = (found.get(key, "missing") for found in (workers[0], other))
+                if first != here:
+                    difference = f"{key} is {first} on worker 0 but {here} on worker {rank}"
+                    raise UserError(f"{difference}; it must be the same on all workers.")
 
-@patch
-def _not_come(self: Workers, call: str, missing: list[int], wait: float) -> PeerSilent:
-    "The sentence for workers that did not come to a call, which others that wait for a message will say, too."
-    who = f"worker{'s' * (len(missing) > 1)} {', '.join(map(str, missing))}"
-    why = "all workers must make this call, so it cannot be inside `if rank == 0:`"
-    sentence = f"{call} timed out after {wait:.0f} s waiting for {who}: {why}. If they were only slow, raise timeout."
-    self._store.compare_set("verdict", "", sentence)
-    return PeerSilent(sentence)
+    def compare(
+        self,
+        number: int,  # of backward passes that this worker has made
+        mine: Any,  # to show the others; JSON
+        asked: int | None,  # the number of passes after which the answers were given; None: ask nothing
+    ) -> list[Any]:  # of each worker
+        "Compare what workers have seen. Who asks for an earlier number waits for nobody who is a step behind."
+        store: Any = dist.PrefixStore("backward", self.store)
+        store.set(f"{number}/{self.rank}", json.dumps(mine))
+        if asked is None:
+            return []
+        keys = [f"{asked}/{rank}" for rank in range(self.size)]
+        self._await("backward()", store, keys)
+        return [json.loads(value) for value in store.multi_get(keys)]
 
+    def stop_comparing(self, number: int) -> None:
+        "Answer None to all comparisons after so many backward passes: this worker has no batch left."
+        store: Any = dist.PrefixStore("backward", self.store)
+        keys = [f"{2**power}/{self.rank}" for power in range(number.bit_length(), 40)]
+        store.multi_set(keys, ["null"] * len(keys))
 
-@patch
-def check_alike(
-    self: Workers,
-    call: str,  # that all make, as the user writes it
-    mine: dict[str, Any] | str,  # what must be the same on all workers, or the sentence of a mistake
-) -> None:  # raises UserError on all workers, or on none
-    "Compare the workers."
-    self.meet(call)
-    workers = gather(mine, self.process_group)
-    for found in workers:
-        if isinstance(found, str):
-            raise UserError(found)
-    for rank, other in enumerate(workers):
-        for key in [*workers[0], *other]:
-            first, here = (found.get(key, "missing") for found in (workers[0], other))
-            if first != here:
-                difference = f"{key} is {first} on worker 0 but {here} on worker {rank}"
-                raise UserError(f"{difference}; it must be the same on all workers.")
+    def all_ranks_reached(
+        self,
+        what: str,  # that this worker begins to do
+        now: int,  # when, in backward passes
+        before: int,  # when it did so last; 0: never
+        wait: float,  # seconds for the others to come
+        how: Any = None,  # what else must be the same; JSON
+    ) -> bool:  # the same on all that ask
+        "Tell whether all workers begin to do the same. One that is alone waits for some seconds, the first time only."
+        store: Any = self._announce(what, now, how)
+        keys, began = [str(rank) for rank in range(self.size)], time.monotonic()
+        while True:
+            latest = list(map(json.loads, store.multi_get(keys))) if store.check(keys) else [[0, None]]
+            times = {when for when, _ in latest}
+            may_come = not before or times <= {before, now}
+            if min(times) >= now or not may_come or time.monotonic() > began + wait:
+                break
+            time.sleep(0.001)
+        are_here = all(theirs == [now, how] for theirs in latest)
+        Workers.seconds_in_vain += 0 if are_here else time.monotonic() - began
+        decision = ""  # the first answer counts for all: one may have given up just before the last has come
+        while not decision or json.loads(decision)[0] < now:
+            decision = store.compare_set("together", decision, json.dumps([now, are_here])).decode()
+        return json.loads(decision) == [now, True]
 
-# %% ../../nbs/distributed/workers.ipynb #af40a3c8
-@patch
-def compare(
-    self: Workers,
-    number: int,  # of backward passes that this worker has made
-    mine: Any,  # to show the others; JSON
-    asked: int | None,  # the number of passes after which the answers were given; None: ask nothing
-) -> list[Any]:  # of each worker
-    "Compare what workers have seen. Who asks for an earlier number waits for nobody who is a step behind."
-    store: Any = dist.PrefixStore("backward", self.store)
-    store.set(f"{number}/{self.rank}", json.dumps(mine))
-    if asked is None:
-        return []
-    keys = [f"{asked}/{rank}" for rank in range(self.size)]
-    self._await("backward()", store, keys)
-    return [json.loads(value) for value in store.multi_get(keys)]
+    def _announce(self, what: str, now: int, how: Any = None) -> dist.Store:  # with one key for each worker
+        store = dist.PrefixStore(f"{what}-{self._restarts}", self.store)
+        store.set(str(self.rank), json.dumps([now, how]))
+        return store
 
+    def restart(self, what: str, before: int) -> None:
+        "Have `all_ranks_reached` resume from a saved state, whose latest call came after so many passes."
+        self._restarts += 1
+        self._announce(what, before)
 
-@patch
-def stop_comparing(self: Workers, number: int) -> None:
-    "Answer None to all comparisons after so many backward passes: this worker has no batch left."
-    store: Any = dist.PrefixStore("backward", self.store)
-    keys = [f"{2**power}/{self.rank}" for power in range(number.bit_length(), 40)]
-    store.multi_set(keys, ["null"] * len(keys))
+    @property
+    def are_connected(self) -> bool:
+        "False once the process group is destroyed."
+        try:
+            return bool(dist.get_backend(self.process_group))
+        except ValueError:
+            return False
 
-# %% ../../nbs/distributed/workers.ipynb #3584cb84
-@patch
-def all_ranks_reached(
-    self: Workers,
-    what: str,  # that this worker begins to do
-    now: int,  # when, in backward passes
-    before: int,  # when it did so last; 0: never
-    wait: float,  # seconds for the others to come
-    how: Any = None,  # what else must be the same; JSON
-) -> bool:  # the same on all that ask
-    "Tell whether all workers begin to do the same. One that is alone waits for some seconds, the first time only."
-    store: Any = self._announce(what, now, how)
-    keys, began = [str(rank) for rank in range(self.size)], time.monotonic()
-    while True:
-        latest = list(map(json.loads, store.multi_get(keys))) if store.check(keys) else [[0, None]]
-        times = {when for when, _ in latest}
-        may_come = not before or times <= {before, now}
-        if min(times) >= now or not may_come or time.monotonic() > began + wait:
-            break
-        time.sleep(0.001)
-    are_here = all(theirs == [now, how] for theirs in latest)
-    Workers.seconds_in_vain += 0 if are_here else time.monotonic() - began
-    decision = ""  # the first answer counts for all: one may have given up just before the last has come
-    while not decision or json.loads(decision)[0] < now:
-        decision = store.compare_set("together", decision, json.dumps([now, are_here])).decode()
-    return json.loads(decision) == [now, True]
+    @contextmanager
+    def communication(self) -> Generator[None]:
+        "Exchange tensors, outside of whatever a forward pass has turned on."
+        exactly = torch.autocast(self.device.type, enabled=False)
+        try:
+            with torch.inference_mode(False), torch.no_grad(), exactly, on_device(self.device):
+                yield
+        except RuntimeError as e:
+            if self.process_group is None:  # a run's own process group names the cause
+                raise
+            store = self._store
+            heartbeat = Heartbeat(self.world, store, self.timeout)  # never begun: it would end the user's process
+            why = why_no_message(e, store, self.world, *split_timeout(self.timeout), heartbeat)
+            if why is None:
+                raise
+            sentence = str(why)
+            if isinstance(why, PeerSilent) and "no answer" in sentence:
+                sentence += (
+                    " If it had fewer batches than the others, train inside `with model.join():`. If it stopped early "
+                    "on the loss of its local replica, average that loss over the workers first (dist.all_reduce)."
+                )
+            raise type(why)(sentence) from e
 
+    def have_same(self, tensors: Sequence[Tensor]) -> bool:
+        "Tell whether tensors have the same bits on all workers."
+        return not any(differing(tensors, self.process_group))
 
-@patch
-def _announce(self: Workers, what: str, now: int, how: Any = None) -> dist.Store:  # with one key for each worker
-    store = dist.PrefixStore(f"{what}-{self._restarts}", self.store)
-    store.set(str(self.rank), json.dumps([now, how]))
-    return store
+    def synchronize(
+        self,
+        tensors: Sequence[Tensor],  # overwritten on all workers but one
+        rank: int = 0,  # of that one
+    ) -> None:
+        "Give all workers the tensors of one. Those that all have are not sent."
+        for tensor, differs in zip(tensors, differing(tensors, self.process_group)):
+            if differs:
+                self.broadcast(tensor, rank)
 
+    def broadcast(
+        self,
+        tensor: Tensor,  # overwritten on all workers but one
+        rank: int = 0,  # of that one
+    ) -> None:
+        "Give all workers the tensor of one."
+        sent = tensor.detach().contiguous()
+        dist.broadcast(sent, dist.get_global_rank(self.process_group, rank), group=self.process_group)
+        tensor.copy_(sent)
 
-@patch
-def restart(self: Workers, what: str, before: int) -> None:
-    "Have `all_ranks_reached` resume from a saved state, whose latest call came after so many passes."
-    self._restarts += 1
-    self._announce(what, before)
+    def average(self, tensors: list[Tensor]) -> None:
+        "Replace tensors by their mean over the workers."
+        average_(tensors, self.process_group)
 
-
-@patch(as_prop=True)
-def are_connected(self: Workers) -> bool:
-    "False once the process group is destroyed."
-    try:
-        return bool(dist.get_backend(self.process_group))
-    except ValueError:
-        return False
-
-# %% ../../nbs/distributed/workers.ipynb #0e75a896
-@patch
-@contextmanager
-def communication(self: Workers) -> Generator[None]:
-    "Exchange tensors, outside of whatever a forward pass has turned on."
-    exactly = torch.autocast(self.device.type, enabled=False)
-    try:
-        with torch.inference_mode(False), torch.no_grad(), exactly, on_device(self.device):
-            yield
-    except RuntimeError as e:
-        if self.process_group is None:  # a run's own process group names the cause
-            raise
-        store = self._store
-        heartbeat = Heartbeat(self.world, store, self.timeout)  # never begun: it would end the user's process
-        why = why_no_message(e, store, self.world, *split_timeout(self.timeout), heartbeat)
-        if why is None:
-            raise
-        sentence = str(why)
-        if isinstance(why, PeerSilent) and "no answer" in sentence:
-            sentence += (
-                " If it had fewer batches than the others, train inside `with model.join():`. If it stopped early "
-                "on the loss of its local replica, average that loss over the workers first (dist.all_reduce)."
-            )
-        raise type(why)(sentence) from e
-
-
-@patch
-def have_same(self: Workers, tensors: Sequence[Tensor]) -> bool:
-    "Tell whether tensors have the same bits on all workers."
-    return not any(differing(tensors, self.process_group))
-
-
-@patch
-def synchronize(
-    self: Workers,
-    tensors: Sequence[Tensor],  # overwritten on all workers but one
-    rank: int = 0,  # of that one
-) -> None:
-    "Give all workers the tensors of one. Those that all have are not sent."
-    for tensor, differs in zip(tensors, differing(tensors, self.process_group)):
-        if differs:
-            self.broadcast(tensor, rank)
-
-
-@patch
-def broadcast(
-    self: Workers,
-    tensor: Tensor,  # overwritten on all workers but one
-    rank: int = 0,  # of that one
-) -> None:
-    "Give all workers the tensor of one."
-    sent = tensor.detach().contiguous()
-    dist.broadcast(sent, dist.get_global_rank(self.process_group, rank), group=self.process_group)
-    tensor.copy_(sent)
-
-
-@patch
-def average(self: Workers, tensors: list[Tensor]) -> None:
-    "Replace tensors by their mean over the workers."
-    average_(tensors, self.process_group)
+    def share_states(
+        self,
+        optimizers: dict[str, Optimizer],  # by a name that is the same on all workers
+        weights: dict[str, Tensor],  # whose states are shared, by name
+    ) -> None:
+        "Give all workers the states and settings of the first one's optimizers."
+        sent = [{name: _state_of(each, weights) for name, each in optimizers.items()} if self.rank == 0 else None]
+        dist.broadcast_object_list(sent, dist.get_global_rank(self.process_group, 0), group=self.process_group)
+        if self.rank and sent[0]:
+            for name in sent[0].keys() & optimizers.keys():
+                _take_state(optimizers[name], weights, sent[0][name], self.device)
 
 # %% ../../nbs/distributed/workers.ipynb #c2e9e406
-@patch
-def share_states(
-    self: Workers,
-    optimizers: dict[str, Optimizer],  # by a name that is the same on all workers
-    weights: dict[str, Tensor],  # whose states are shared, by name
-) -> None:
-    "Give all workers the states and settings of the first one's optimizers."
-    sent = [{name: _state_of(each, weights) for name, each in optimizers.items()} if self.rank == 0 else None]
-    dist.broadcast_object_list(sent, dist.get_global_rank(self.process_group, 0), group=self.process_group)
-    if self.rank and sent[0]:
-        for name in sent[0].keys() & optimizers.keys():
-            _take_state(optimizers[name], weights, sent[0][name], self.device)
-
-
 def _state_of(optimizer: Optimizer, weights: dict[str, Tensor]) -> dict[str, Any]:
     "An optimizer's settings, and its state of some weights. A sharded one has no `state_dict` to ask for."
     states = {name: optimizer.state[p] for name, p in weights.items() if p in optimizer.state}
