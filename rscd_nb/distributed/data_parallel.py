@@ -24,7 +24,7 @@ from torch.distributed.algorithms.join import Join, JoinHook
 from ..core import UserError
 from .bucket import GossipBucket
 from .collectives import consensus_distance as distance_to_mean
-from .ddp_interface import DDPInterface, take_attributes, torchs_own
+from .ddp_interface import DDPInterface, take_attributes, original_ddp
 from .devices import is_gpu, synchronize
 from .engine import GossipEngine
 from .loop_monitor import LoopMonitor, WithoutBatches
@@ -141,7 +141,7 @@ class GossipDataParallel(DDPInterface):
             self.broadcast_buffers = forward_sync_buffers
         of_ddp = {name: bool(ddp_arguments.get(name)) for name in ("static_graph", "find_unused_parameters")}
         vars(self).update(of_ddp)
-        take_attributes(self, torchs_own(module, self.process_group, **of_ddp))
+        take_attributes(self, original_ddp(module, self.process_group, **of_ddp))
         self._monitor_loop()
         if init_sync:
             self.monitor.loaded.note_start()

@@ -39,7 +39,7 @@ for _name, _member in vars(DistributedDataParallel).items():
 _make, _get_state = TorchDDP.__init__, TorchDDP.__getstate__
 
 
-def torchs_own(
+def original_ddp(
     module: nn.Module,  # with a weight that is trained
     process_group: dist.ProcessGroup | None,  # the workers
     **arguments: Any,  # others of DDP
@@ -61,7 +61,7 @@ class _Nothing:
 
 def take_attributes(
     model: nn.Module,  # that stands for a DistributedDataParallel
-    own: DistributedDataParallel,  # by `torchs_own`
+    own: DistributedDataParallel,  # by `original_ddp`
 ) -> None:
     "Give a model the attributes that torch's has."
     for name, value in vars(own).items():
@@ -74,7 +74,7 @@ def picklable(
     module: nn.Module,  # what is wrapped
 ) -> dict[str, Any]:
     "What torch pickles of a DistributedDataParallel, to be loaded with torch alone."
-    return _get_state(torchs_own(module, None))
+    return _get_state(original_ddp(module, None))
 
 # %% ../../nbs/distributed/ddp_interface.ipynb #db5d56f8
 class DDPInterface(DistributedDataParallel):

@@ -21,7 +21,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import rscd_nb
 from ..core import UserError
-from ..distributed.ddp_interface import picklable, take_attributes, torchs_own
+from ..distributed.ddp_interface import picklable, take_attributes, original_ddp
 from ..distributed.methods import ddp_arguments, parallelize, use_method
 from ..torch_patches import replace_ddp_members, wrap_ddp_init
 
@@ -77,7 +77,7 @@ class _Methods:
         _tell_of_layers(module)
         self.__dict__["_gossip"] = parallelize(module, **_gossip_arguments(given), **self._gossip_options)
         self.output_device = given.get("output_device")
-        take_attributes(self, torchs_own(module, self._gossip.process_group))  # ty: ignore[invalid-argument-type]
+        take_attributes(self, original_ddp(module, self._gossip.process_group))  # ty: ignore[invalid-argument-type]
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
         self._gossip.training = self.training  # ty: ignore[missing-attribute]
