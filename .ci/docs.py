@@ -1,6 +1,6 @@
 """The documentation site: `docs.py` builds it in _docs. Where there is no Quarto, it comes from conda-forge.
 
-nbdev makes the pages of notebooks, in _proc. README, docs/, Method and Results join them, and Quarto renders."""
+nbdev makes the pages of notebooks. README, docs/, Method and Results join them, and Quarto renders."""
 
 import json
 import os
@@ -8,6 +8,7 @@ import re
 import shutil
 import subprocess
 import sys
+import tempfile
 import traceback
 import warnings
 from collections.abc import Callable, Iterator
@@ -21,6 +22,8 @@ import quarto
 import yaml
 from nbdev.config import get_config
 from nbdev.doclinks import _nbpath2html
+from nbdev.serve_drv import exec_nb
+from processors import SiteFilter
 
 ROOT = Path(__file__).resolve().parent.parent
 REPORTS = ("reports/method.md", "reports/results.md", "reports/appendix.md")
@@ -228,6 +231,7 @@ def write_settings(tree: Path) -> None:
     config = get_config(path=ROOT)
     settings = yaml.safe_load((tree / "_quarto.yml").read_text())
     copied = {path.relative_to(tree).parts[0] for path in tree.rglob("*.*") if path.suffix in SHOWN}
+    del settings["project"]["post-render"]  # for nbdev_readme
     settings["project"] |= {"output-dir": "_docs", "resources": sorted(copied)}
     website = settings["website"]
     website |= {"title": config.title, "description": config.description, "sidebar": sidebars()}
@@ -242,20 +246,21 @@ def write_settings(tree: Path) -> None:
 # The site
 
 
-def process_notebooks() -> Path:
-    """Have nbdev make pages of the notebooks; the folder that they are in."""
-    tree = ROOT / "_proc"
-    shutil.rmtree(tree, ignore_errors=True)
+def process_notebooks(tree: Path) -> None:
+    """Copy nbs/ to a new folder, and have nbdev make pages of its notebooks."""
+    shutil.copytree(ROOT / "nbs", tree, ignore=shutil.ignore_patterns(".*", "_*"))
+    shutil.copy(ROOT / "nbs/_quarto.yml", tree)
     child = os.fork()
     if not child:  # notebooks leave threads behind, for which an interpreter would wait at its end
         code = 1
         try:
-            from nbdev.serve import proc_nbs
-
             os.chdir(ROOT)
+            os.environ["IN_TEST"] = "1"
             sys.path.insert(0, str(ROOT))
             warnings.filterwarnings("ignore", "Found cells containing imports")  # pages.py finds those that do harm
-            proc_nbs(n_workers=0)
+            for path in sorted(tree.rglob("*.ipynb")):
+                hides_tests = is_module(path) and f"nbs/{path.relative_to(tree)}" not in execute.CHAPTERS
+                exec_nb(path, path, partial(SiteFilter, hides_tests))
             code = 0
         except Exception:
             traceback.print_exc()
@@ -263,15 +268,15 @@ def process_notebooks() -> Path:
             os._exit(code)
     if os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]):
         sys.exit("the notebooks' pages cannot be made")
-    return tree
 
 
 def documented(tree: Path) -> set[str]:
-    """The functions and classes that have a heading, as PAGE#ANCHOR. Those of `exporti` cells have none."""
+    """The functions and classes that have a heading or an anchor, as PAGE#ANCHOR. Those of `exporti` have neither."""
     found = set()
     for path in tree.rglob("*.ipynb"):
         page = _nbpath2html(path.relative_to(tree)).as_posix()
-        found |= {f"{page}#{name.lower()}" for name in re.findall(r'(?:"|\\n)#+ (\w+)(?:\\n|")', path.read_text())}
+        names = re.findall(r'(?:"|\\n)#+ (\w+)(?:\\n|")|\[\]\{#(\w+)\}', path.read_text())
+        found |= {f"{page}#{(heading or anchor).lower()}" for heading, anchor in names}
     return found
 
 
@@ -309,15 +314,16 @@ def drop_widget_scripts(site: Path) -> None:
 
 def main() -> None:
     """Build the site."""
-    command = quarto.command()  # first: without it there will be no site
-    tree = process_notebooks()
-    show_panels(tree)
-    add_pages(tree)
-    link_within(tree)
-    subprocess.run([*command, "render", "--no-cache"], cwd=tree, check=True)
-    drop_widget_scripts(tree / "_docs")
-    shutil.rmtree(ROOT / "_docs", ignore_errors=True)
-    (tree / "_docs").rename(ROOT / "_docs")
+    command = quarto.find_or_install()  # first: without it there will be no site
+    with tempfile.TemporaryDirectory() as folder:  # not _proc, which nbdev_readme takes for its cache
+        process_notebooks(tree := Path(folder, "site"))
+        show_panels(tree)
+        add_pages(tree)
+        link_within(tree)
+        subprocess.run([command, "render", "--no-cache"], cwd=tree, check=True)
+        drop_widget_scripts(tree / "_docs")
+        shutil.rmtree(ROOT / "_docs", ignore_errors=True)
+        shutil.move(tree / "_docs", ROOT / "_docs")
     print("the site is in _docs: open _docs/index.html, or type python -m http.server --directory _docs")
 
 

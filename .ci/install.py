@@ -10,6 +10,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+from quarto import install_launcher
+
 ROOT = Path(__file__).resolve().parent.parent
 PIP = [sys.executable, "-m", "pip", "--disable-pip-version-check"]
 SETTINGS = {  # pip's name of a setting: the variable that uv reads
@@ -108,3 +110,4 @@ if __name__ == "__main__":
     elif Path(sys.prefix).resolve() == (ROOT / ".venv").resolve():  # not those of test-least and test-newest
         install_git_hooks(ROOT)
         install_save_hook(Path(sys.prefix))
+        install_launcher(Path(sys.prefix))

@@ -1,6 +1,7 @@
 # `make docs` adds the sidebars, and what settings.ini says: title, addresses.
 project:
   type: website
+  post-render: python ../nbs/_readme.py  # nbdev_readme renders in _proc
 
 format:
   html:

@@ -12,6 +12,8 @@ from html.parser import HTMLParser
 from pathlib import Path
 from urllib.parse import unquote, urldefrag
 
+import quarto
+
 ROOT = Path(__file__).resolve().parents[2]
 COPY = 'git ls-files -z --cached --others --exclude-standard | xargs -0 cp --parents -t "$0"; cd "$0"; git init -q'
 # Of nbdev, Quarto and widgets.
@@ -98,8 +100,7 @@ class Built(unittest.TestCase):
     """A copy of the repository, as `make docs` builds it."""
 
     def test_site_is_whole(self):
-        clients = ("quarto", "micromamba", "mamba", "conda")  # with one of the last three, the build brings Quarto
-        if not (any(map(shutil.which, clients)) or Path(sys.prefix, "quarto").exists()):
+        if not (quarto.find() or any(map(shutil.which, quarto.CLIENTS))):
             print("skipped the site: there is no Quarto, and no micromamba to bring it")  # .ci/test.py counts this line
             self.skipTest("no Quarto")
         with tempfile.TemporaryDirectory() as folder:
