@@ -88,6 +88,7 @@ def _to_markdown(
     "Prose and outputs without the code; figures become files."
     from nbconvert import MarkdownExporter
 
+    notebook.cells = [cell for cell in notebook.cells if "not-in-report" not in cell.metadata.get("tags", [])]
     for cell in notebook.cells:
         outputs = cell.get("outputs", [])
         cell["outputs"] = [
