@@ -63,6 +63,7 @@ setup(
     license="Apache-2.0",
     python_requires=f">={cfg['min_python']}",
     packages=find_packages(include=[f"{cfg['lib_path']}*"]),
+    package_data={cfg["lib_path"]: ["py.typed"]},
     cmdclass={"build_py": BuildWithFiles},
     install_requires=requirements("requirements"),
     extras_require={name: requirements(f"{name}_requirements") for name in ("export", "heic")}

@@ -1,11 +1,10 @@
 """Linter, formatter and type checker on every file that `extend-exclude` in pyproject.toml does not exempt.
 
-Ruff reads the notebooks themselves; the type checker, and the rule that functions are annotated, their modules."""
+Ruff reads the notebooks. The type checker reads the exported package as it ships, and the manual's examples."""
 
 import ast
 import os
 import re
-import shutil
 import subprocess
 import sys
 import tempfile
@@ -33,63 +32,40 @@ def source_of(module: Path) -> str:
 def typed_files(exempt: set[str]) -> list[str]:
     """Modules of notebooks that are not exempt, and the programs of .ci."""
     modules = [path for path in sorted((ROOT / "rscd_nb").rglob("[!_]*.py")) if source_of(path) not in exempt]
+    modules.append(ROOT / "rscd_nb/__init__.py")
     programs = [path for path in sorted((ROOT / ".ci").glob("*.py")) if source_of(path) not in exempt]
     return [str(path.relative_to(ROOT)) for path in modules + programs]
 
 
-def patch_decorator(node: ast.FunctionDef) -> ast.expr | None:
-    """A function's `@patch` or `@patch(...)`."""
-    return next((found for found in node.decorator_list if re.match(r"patch($|\()", ast.unparse(found))), None)
+def examples(page: str) -> list[str]:
+    """The Python programs of a Markdown page, padded to keep its line numbers.
+
+    A code block that starts with an import begins a program. Any other block continues the one before."""
+    programs: list[str] = []
+    for block in re.finditer(r"(?ms)^```python\n(.*?)^```", page):
+        if not programs or block[1].startswith(("import ", "from ")):
+            programs.append("")
+        padding = page.count("\n", 0, block.start(1)) - programs[-1].count("\n")
+        programs[-1] += "\n" * padding + block[1]
+    return programs
 
 
-def as_method(node: ast.FunctionDef, decorator: ast.expr, lines: list[str]) -> list[tuple[int, str]]:
-    """The numbered lines of a patched function, as they would stand in its class."""
-    if "super()" in ast.unparse(node):
-        raise ValueError(f"{node.lineno}: super() fails outside a class body; write super(Class, self)")
-    method = {n: lines[n - 1] for n in range(node.decorator_list[0].lineno, (node.end_lineno or 0) + 1)}
-    builtin = dict(as_prop="@property", set_prop=f"@{node.name}.setter", cls_method="@classmethod")
-    method[decorator.lineno] = "".join(builtin.get(option.arg, "") for option in getattr(decorator, "keywords", []))
-    first = node.args.args[0]
-    method[first.lineno] = method[first.lineno].replace(ast.unparse(first), first.arg, 1)
-    return [(number, f"    {line}") for number, line in method.items()]
+def type_errors(*arguments: str | Path) -> str:
+    """The errors that `ty check` finds, one per line."""
+    command = [BIN / "ty", "check", "--python", BIN.parent, "--output-format", "concise", *arguments]
+    environment = {key: value for key, value in os.environ.items() if key != "PYTHONPATH"}
+    done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True)
+    return done.stdout + done.stderr if done.returncode else ""
 
 
-def fold_patches(source: str) -> list[tuple[int, str]]:
-    """A module's lines with their original numbers, after moving each `@patch` function into its class."""
-    lines, body = source.split("\n"), ast.parse(source).body
-    ends = {node.name: node.end_lineno or 0 for node in body if isinstance(node, ast.ClassDef)}
-    places = {number: [(number, line)] for number, line in enumerate(lines, 1)}
-    for node in body:
-        if isinstance(node, ast.FunctionDef) and (decorator := patch_decorator(node)):
-            owner = getattr(node.args.args[0].annotation, "id", "")
-            if owner not in ends:
-                raise ValueError(f"{node.lineno}: @patch must extend a class of the same notebook")
-            for number, line in as_method(node, decorator, lines):
-                del places[number]
-                places[ends[owner]].append((number, line))
-    return [line for place in places.values() for line in place]
-
-
-def type_errors(root: Path, files: list[str]) -> str:
-    """What ty finds in these files. It does not know `@patch`, so it reads a copy with ordinary methods."""
-    with tempfile.TemporaryDirectory() as copy:
-        shutil.copy(ROOT / "pyproject.toml", copy)
-        numbers = {}
-        for folder in ("rscd_nb", ".ci", "tests"):
-            Path(copy, folder).mkdir()
-            for path in (root / folder).rglob("*.py"):
-                name = str(path.relative_to(root))
-                try:
-                    numbers[name], lines = zip(*fold_patches(path.read_text()))
-                except ValueError as error:
-                    return f"{name}:{error}"
-                Path(copy, name).parent.mkdir(parents=True, exist_ok=True)
-                Path(copy, name).write_text("\n".join(lines))
-        command = [BIN / "ty", "check", "--python", BIN.parent, "--output-format", "concise", *files]
-        environment = {key: value for key, value in os.environ.items() if key != "PYTHONPATH"}  # not the originals
-        done = subprocess.run(command, cwd=copy, env=environment, capture_output=True, text=True)
-    found = re.sub(r"(?m)^(\S+\.py):(\d+):\d+", lambda at: f"{at[1]}:{numbers[at[1]][int(at[2]) - 1]}", done.stdout)
-    return f"{found}{done.stderr}^ ty check" if done.returncode else ""
+def example_errors(pages: list[Path]) -> str:
+    """The type errors in the examples of Markdown pages. An example may use the reader's variables undefined."""
+    with tempfile.TemporaryDirectory() as folder:
+        programs = [(page, program) for page in pages for program in examples(page.read_text())]
+        for number, (_, program) in enumerate(programs):
+            Path(folder, f"example_{number}.py").write_text(program)
+        errors = type_errors("--ignore", "unresolved-reference", folder)
+    return re.sub(r"(?m)^\S*example_(\d+)\.py", lambda found: str(programs[int(found[1])][0]), errors)
 
 
 def main() -> None:
@@ -108,8 +84,8 @@ def main() -> None:
         if status:
             print(f"^ {' '.join(command[:3])}", flush=True)
         bad += bool(status)
-    if errors := type_errors(ROOT, typed):
-        print(errors)
+    if errors := type_errors(*typed) + example_errors([ROOT / "README.md", *sorted(ROOT.glob("docs/*.md"))]):
+        print(f"{errors}^ ty check")
     print(f"{len(exempt) - 1} older files are exempt, {len(typed)} are checked for types")
     sys.exit(bool(bad or errors))
 

@@ -19,23 +19,18 @@ if TYPE_CHECKING:
     from rscd_nb.distributed.data_parallel import GossipDataParallel as GossipDataParallel
     from rscd_nb.distributed.methods import parallelize as parallelize
     from rscd_nb.inference.classifier import load_classifier as load_classifier
+else:  # a type checker that saw this function would accept any name
 
-
-def __getattr__(name: str) -> Any:
-    "Import a name when it is asked for."
-    if name == "GossipDataParallel":
-        from rscd_nb.distributed.data_parallel import GossipDataParallel
-
-        return GossipDataParallel
-    if name == "parallelize":
-        from rscd_nb.distributed.methods import parallelize
-
-        return parallelize
-    if name == "load_classifier":
-        from rscd_nb.inference.classifier import load_classifier
-
-        return load_classifier
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    def __getattr__(name: str) -> Any:
+        "Import a top-level name on first use."
+        modules = {
+            "GossipDataParallel": "distributed.data_parallel",
+            "parallelize": "distributed.methods",
+            "load_classifier": "inference.classifier",
+        }
+        if name not in modules:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return getattr(import_module(f"{__name__}.{modules[name]}"), name)
 
 # %% ../nbs/package.ipynb #b1864ee5
 _PACKAGES = {  # modules that can be imported without the name of their package, too: `rscd_nb.gossip`
@@ -134,6 +129,7 @@ class _ShortNames(MetaPathFinder, InspectLoader):
         return module
 
     def exec_module(self, module: ModuleType) -> None:
+        assert module.__spec__
         module.__spec__ = module.__spec__.loader_state
 
     def get_source(self, fullname: str) -> str:

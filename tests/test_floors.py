@@ -1,7 +1,11 @@
-"""Packages by subject: a module imports from its own package and from those below it, never from one above."""
+"""Packages by subject: a module imports from its own package and from those below it, never from one above.
+
+No module imports itself through others."""
 
 import ast
 import unittest
+from collections.abc import Iterator
+from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 
 import rscd_nb
@@ -13,6 +17,7 @@ STUDY = ("data", "models", "algorithms", "training", "inference", "jobs", "bench
 FLOORS = ("", *LIBRARY, *STUDY, "legacy")
 BASE = ("core", "signals", "torch_patches", "methods", "released")  # what the library may import of rscd_nb itself
 KNOWN = {"released": ("config.TrainConfig",)}  # only when a script's own compression reads a key of the configuration
+REDIRECTS = ("moved_names", "moved_method", "released_names")  # import only when a program asks for an old name
 TOP = {
     "__init__",
     "_modidx",
@@ -30,10 +35,18 @@ def modules() -> dict[str, Path]:
     return {name: path for name, path in found.items() if name not in TOP and not name.startswith("_project")}
 
 
+def walk(node: ast.AST) -> Iterator[ast.AST]:
+    """As `ast.walk`, without the calls of REDIRECTS."""
+    if not (isinstance(node, ast.Call) and ast.unparse(node.func) in REDIRECTS):
+        yield node
+        for child in ast.iter_child_nodes(node):
+            yield from walk(child)
+
+
 def imports(name: str, source: str) -> set[str]:
     """What a module imports of rscd_nb, also in functions and by name; rscd_nb.cli by name is run."""
     found, home = set(), ["rscd_nb", *name.split(".")]
-    for node in ast.walk(ast.parse(source)):
+    for node in walk(ast.parse(source)):
         if isinstance(node, ast.ImportFrom):
             start = home[: -node.level] if node.level else []
             origin = ".".join([*start, *filter(None, [node.module])])
@@ -43,6 +56,25 @@ def imports(name: str, source: str) -> set[str]:
         elif isinstance(node, ast.Constant) and isinstance(node.value, str) and node.value.startswith("rscd_nb."):
             found |= {node.value} - {"rscd_nb.cli"}
     return {target.removeprefix("rscd_nb.") for target in found if target.startswith("rscd_nb.")} - {""}
+
+
+def import_cycle(sources: dict[str, str]) -> list[str]:
+    """Modules of which each imports the next, and the last is the first; empty if there are none."""
+
+    def module_of(target: str) -> str:
+        while target and target not in sources:
+            target = target.rpartition(".")[0]
+        return target or "__init__"
+
+    graph = {
+        name: {module_of(target) for target in imports(name, source) - {"__version__"}} - {name}
+        for name, source in sources.items()
+    }
+    try:
+        TopologicalSorter(graph).prepare()
+    except CycleError as error:
+        return error.args[1][::-1]
+    return []
 
 
 def floor(name: str) -> int:
@@ -68,6 +100,21 @@ class Floors(unittest.TestCase):
             with self.subTest(name):
                 self.assertEqual(without_known(name, up), set())
 
+    def test_no_import_cycles(self):
+        paths = modules() | {name: PACKAGE / f"{name}.py" for name in TOP - {"_modidx"}}
+        self.assertEqual(import_cycle({name: path.read_text() for name, path in paths.items()}), [])
+
+    def test_import_cycles_are_found(self):
+        sources = {"jobs.a": "from .b import f", "jobs.b": "import rscd_nb.c", "__init__": "from .jobs.a import g"}
+        for source, cycle in (
+            ("def f():\n    from .jobs import a", {"jobs.a", "jobs.b", "c"}),
+            ("import_module('rscd_nb.jobs.b').f()", {"jobs.b", "c"}),
+            ("from . import g", {"__init__", "jobs.a", "jobs.b", "c"}),
+            ("import_module('rscd_nb.c')", set()),
+            ("__getattr__ = moved_names(__name__, 'rscd_nb.jobs.a', ['g'])", set()),
+        ):
+            self.assertEqual(set(import_cycle(sources | {"c": source})), cycle, source)
+
     def test_library_does_not_import_the_study(self):
         for name, path in modules().items():
             if name.split(".")[0] in BASE + LIBRARY:
@@ -84,7 +131,7 @@ class Floors(unittest.TestCase):
 
     def test_package_holds_only_source(self):
         files = [path for path in PACKAGE.rglob("[!.]*.*") if not {"__pycache__", "_project"} & set(path.parts)]
-        self.assertEqual([path.name for path in files if path.suffix != ".py"], [])
+        self.assertEqual([path.name for path in files if path.suffix != ".py"], ["py.typed"])
 
     def test_imports_are_found(self):
         source = "from ..jobs import launch\nfrom .wire import Wire\ndef f():\n    import rscd_nb.cli"

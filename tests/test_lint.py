@@ -1,60 +1,60 @@
-"""Methods that `@patch` adds are type-checked, and errors name the lines of the exported module."""
+"""Type checkers and editors can read the package as it ships, and the linter checks the manual's examples with it."""
 
 import re
 import tempfile
 import unittest
 from pathlib import Path
 
-from lint import type_errors
+import jedi
+from lint import ROOT, example_errors
 
-MODULE = """from fastcore.basics import patch
+PAGE = """# A page
 
-class Counter:
-    count: int = 0
+```python
+import torch
 
-def early(counter: Counter) -> str:
-    return counter.twice  # wrong
+from rscd_nb import GossipDataParallel, parallelize
+from rscd_nb import paralelize  # wrong
 
-@patch(as_prop=True)
-def twice(self: Counter) -> int:
-    return 2 * self.count
+model = GossipDataParallel(torch.nn.Linear(2, 1), compression="int4")
+with model.averaged(batches=loader):
+    pass
+```
 
-@patch
-def add(
-    self: Counter,
-    n: int,
-) -> None:
-    self.count += n + self.twice
-    print(self.missing)  # wrong
+A block without imports continues the program.
+
+```python
+model.load_gossip_state_dict(model.gossip_state_dict())
+model.averaged(batch=[])  # wrong
+GossipDataParallel(model.module, order="cta")  # wrong
+parallelize(model.module).gossip_state_dict()
+parallelize(model.module, "diloco").consensus_distance()
+parallelize(model.module, input()).averaged()
+parallelize(model.module, "ddp").gossip_state_dict()  # wrong
+```
+
+```python
+from rscd_nb.transformers import GossipTrainer
+
+GossipTrainer(model, gossip_options="int8")  # wrong
+model.averaged(batch=[])  # another program, in which `model` is the reader's
+```
 """
-CALLER = """from rscd_nb.counter import Counter
-
-Counter().add(Counter().twice)
-Counter().add("one")  # wrong
-"""
 
 
-def errors(**modules: str) -> str:
-    """What the type checker says about a package of these modules."""
-    with tempfile.TemporaryDirectory() as root:
-        Path(root, "rscd_nb").mkdir()
-        for name, source in {"__init__": "", **modules}.items():
-            Path(root, f"rscd_nb/{name}.py").write_text(source)
-        return type_errors(Path(root), [f"rscd_nb/{name}.py" for name in modules])
+class Examples(unittest.TestCase):
+    def test_errors_name_the_lines_of_the_page(self):
+        with tempfile.TemporaryDirectory() as folder:
+            (page := Path(folder, "page.md")).write_text(PAGE)
+            errors = example_errors([page])
+        wrong = {number for number, line in enumerate(PAGE.splitlines(), 1) if line.endswith("# wrong")}
+        self.assertEqual({int(number) for number in re.findall(r"page\.md:(\d+)", errors)}, wrong, errors)
 
 
-class Patches(unittest.TestCase):
-    def test_errors_in_methods_and_callers(self):
-        modules = dict(counter=MODULE, caller=CALLER)
-        lines = [(name, *line) for name, source in modules.items() for line in enumerate(source.splitlines(), 1)]
-        wrong = [(name, str(number)) for name, number, line in lines if line.endswith("# wrong")]
-        self.assertCountEqual(re.findall(r"(\w+)\.py:(\d+)", errors(**modules)), wrong)
-
-    def test_correct_module(self):
-        self.assertEqual(errors(counter=re.sub(r"\S.*# wrong", "raise NotImplementedError", MODULE)), "")
-
-    def test_super_without_arguments(self):
-        self.assertIn("super(Class, self)", errors(counter=MODULE + "    super().__init__()"))
-
-    def test_class_of_another_module(self):
-        self.assertIn("same notebook", errors(counter=MODULE.replace("class Counter", "class Other")))
+class Editors(unittest.TestCase):
+    def test_go_to_definition(self):
+        start = "from rscd_nb import GossipDataParallel\nmodel = GossipDataParallel(module)\n"
+        for member in ("averaged", "forward"):
+            script = jedi.Script(f"{start}model.{member}", project=jedi.Project(ROOT))
+            expected = f"rscd_nb.distributed.data_parallel.GossipDataParallel.{member}"
+            self.assertEqual([found.full_name for found in script.goto()], [expected])

@@ -7,8 +7,6 @@ from collections.abc import Iterator
 from importlib.util import resolve_name
 from pathlib import Path
 
-from lint import fold_patches
-
 PACKAGE = Path(__file__).resolve().parent.parent / "rscd_nb"
 
 
@@ -62,15 +60,10 @@ def borrowed(source: str, name: str) -> Iterator[str]:
 ENGINE = [f"rscd_nb.distributed.{name}" for name in ("local_replica", "engine", "data_parallel")]
 
 
-def parse(source: str) -> ast.Module:
-    """A module, with patched methods inside their classes."""
-    return ast.parse("\n".join(line for _, line in fold_patches(source)))
-
-
 def private_members(source: str) -> set[str]:
     """What the classes of a module define or set on `self`, of private names."""
     names = set()
-    for kind in (node for node in parse(source).body if isinstance(node, ast.ClassDef)):
+    for kind in (node for node in ast.parse(source).body if isinstance(node, ast.ClassDef)):
         names |= {node.name for node in kind.body if isinstance(node, ast.FunctionDef)}
         stored = [node for node in ast.walk(kind) if isinstance(getattr(node, "ctx", None), ast.Store)]
         names |= {node.id if isinstance(node, ast.Name) else getattr(node, "attr", "") for node in stored}
@@ -79,7 +72,7 @@ def private_members(source: str) -> set[str]:
 
 def intrusions(source: str, members: set[str]) -> Iterator[str]:
     """Uses of these members, of any private member of an engine, and of an engine's `vars`."""
-    tree = parse(source)
+    tree = ast.parse(source)
     heirs = [node for node in ast.walk(tree) if isinstance(node, ast.ClassDef)]
     heirs = [kind for kind in heirs if any(re.search("Engine|GossipDataParallel", ast.unparse(b)) for b in kind.bases)]
     inherited = {id(node) for kind in heirs for node in ast.walk(kind)}

@@ -9,7 +9,7 @@ __all__ = ['ring_factor', 'powersgd_bytes', 'parallelize']
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from inspect import signature
-from typing import Any
+from typing import Any, Literal, overload
 
 import torch
 import torch.distributed as dist
@@ -224,12 +224,23 @@ def check_auto(method: str, options: Mapping[str, Any]) -> bool:  # raises UserE
     return is_auto
 
 # %% ../../nbs/distributed/methods.ipynb #0bc3de94
+@overload
 def parallelize(
-    model: nn.Module,  # on its device, the same on all workers
+    model: nn.Module, method: Literal["gossip", "local-sgd", "diloco", "decent-dp"] = "gossip", **options: Any
+) -> GossipDataParallel: ...
+@overload
+def parallelize(model: nn.Module, method: str, **options: Any) -> GossipDataParallel | TorchDDP: ...
+
+# %% ../../nbs/distributed/methods.ipynb #0f2d12e0
+def parallelize(
+    model: nn.Module,  # already on its device, with the same architecture on all ranks
     method: str = "gossip",  # ddp, ddp-machines, powersgd, gossip, local-sgd, diloco or decent-dp
-    **options: Any,  # of GossipDataParallel; compression and compression_rank of the others; those of DDP
-) -> DistributedDataParallel:  # raises UserError
-    "Wrap a model for training by several workers, by the name of a method."
+    **options: Any,  # the method's options, such as `compression` or `sync_every`, and DDP's arguments
+) -> GossipDataParallel | TorchDDP:
+    """Wrap a model for data-parallel training with the named method. Call it on all ranks.
+
+    The result is a `DistributedDataParallel`. With every method, evaluate and save inside `with model.averaged():`.
+    Raises `UserError` for an unknown method, or an option that the method does not use."""
     found = find_method(method)
     options = {_NAMES.get(name, name): value for name, value in options.items()}
     refuse_options(method, options.keys() - _options_of(method))
