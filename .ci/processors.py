@@ -53,12 +53,15 @@ class DocumentExports(Processor):
         self.nb.has_docs_ = any(cell.source.startswith("show_doc(") for cell in cells)
 
 
-def is_test(cell: Any) -> bool:
-    """Whether a cell is a regression test: it asserts, and is slow or long or expects an error."""
-    if not ASSERTS.search(cell.source) or DRAWS.search(cell.source):
+def is_test(cell: Any, follows_test: bool) -> bool:
+    """Whether a cell is a regression test: it asserts and is slow, long or expects an error, or continues a test."""
+    if DRAWS.search(cell.source):
         return False
+    asserts, is_slow = bool(ASSERTS.search(cell.source)), bool({"slow", "slurm"} & cell.directives_.keys())
+    if follows_test:
+        return asserts or is_slow or "run_workers(" in cell.source
     is_long = len(cell.source.splitlines()) > MAX_EXAMPLE_LINES
-    return is_long or bool({"slow", "slurm"} & cell.directives_.keys() or EXPECTS_ERROR.search(cell.source))
+    return asserts and (is_slow or is_long or bool(EXPECTS_ERROR.search(cell.source)))
 
 
 def is_setup(cell: Any) -> bool:
@@ -67,23 +70,33 @@ def is_setup(cell: Any) -> bool:
     return not (has_value or any(pattern.search(cell.source) for pattern in (ASSERTS, DRAWS, PRINTS)))
 
 
+def find_tests(cells: list) -> set[int]:
+    """The indices of the tests and of the cells that set them up. An author's `#| code-fold` overrules this."""
+    tests, setup, follows_test = set(), [], False
+    for index, cell in enumerate(cells):
+        is_kept = cell.cell_type != "code" or {"exports", "code-fold:"} & cell.directives_.keys()
+        is_kept = is_kept or "show_doc(" in cell.source
+        if not is_kept and is_setup(cell):
+            setup.append(index)
+            continue
+        if follows_test := not is_kept and is_test(cell, follows_test):
+            tests |= {*setup, index}
+        setup = []
+    return tests
+
+
 class HideTests(Processor):
-    """Leave tests out of a page. Those that prose introduces are collapsed, so that it still refers to something."""
+    """Leave tests out of a page. Those that prose introduces or that have outputs are collapsed instead."""
 
     def begin(self) -> None:
-        """Remove or collapse each run of tests, with the cells that set them up."""
-        follows = False
-        for cell in reversed(self.nb.cells):
-            is_plain = cell.cell_type == "code" and not {"exports", "code-fold:"} & cell.directives_.keys()
-            is_plain = is_plain and "show_doc(" not in cell.source
-            cell.is_test_ = follows = is_plain and (is_test(cell) or (follows and is_setup(cell)))
-        cells = []
-        for are_tests, (*run,) in groupby(self.nb.cells, lambda cell: cell.is_test_):
+        """Remove or collapse each run of tests."""
+        tests, cells = find_tests(self.nb.cells), []
+        for are_tests, (*run,) in groupby(self.nb.cells, lambda cell: cell.idx_ in tests):
+            outputs = [output for cell in run for output in cell.get("outputs", [])]
             if not are_tests:
                 cells += run
-            elif cells[-1].cell_type == "markdown":
+            elif outputs or cells[-1].cell_type == "markdown":
                 source = "\n\n".join(re.sub(r"(?m)^#\|.*\n", "", cell.source) for cell in run)
-                outputs = [output for cell in run for output in cell.get("outputs", [])]
                 cells.append(mk_cell(f'#| code-fold: true\n#| code-summary: "Tests"\n{source}', outputs=outputs))
         self.nb.cells = cells
 

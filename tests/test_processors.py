@@ -57,7 +57,7 @@ class Tests(unittest.TestCase):
 
     def test_tests_go_with_their_setup(self):
         for test in (LONG_TEST, "#| slow\nassert x", "test_fail(f)"):
-            text = page("An example:", "1 + 1", "y = 2", test)
+            text = page("An example:", "1 + 1", "y = 2", test, "z = 3", "assert z")
             self.assertTrue(text.endswith("An example:\n1 + 1"), text)
 
     def test_tests_that_prose_introduces_are_collapsed(self):
