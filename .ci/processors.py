@@ -8,6 +8,7 @@ from typing import Any
 
 from execnb.nbio import mk_cell
 from nbdev import processors
+from nbdev.doclinks import NbdevLookup
 from nbdev.process import Processor
 from nbdev.showdoc import showdoc_nm
 
@@ -45,12 +46,22 @@ class DocumentExports(Processor):
             if "exports" in directives:
                 anchors = (f"[]{{#{node.name.lower()}}}" for node in public_definitions(cell.parsed_() or []))
                 cells.append(mk_cell("".join(anchors), "markdown"))
+                cell.source = f"#| classes: exported\n{cell.source}"
             cells.append(cell)
             if "export" in directives:
                 calls = (call for call in show_doc_calls(cell) if re.split("[,)]", call)[0] + ")" not in written)
                 cells += map(mk_cell, calls)
         self.nb.cells = cells
         self.nb.has_docs_ = any(cell.source.startswith("show_doc(") for cell in cells)
+
+
+def add_links(cell: Any) -> None:
+    """Link names in backticks to their documentation. nbdev's own processor also does so inside signatures."""
+    if cell.cell_type == "markdown":
+        cell.source = NbdevLookup().linkify(cell.source)
+    for data in (output.get("data", {}) for output in cell.get("outputs", [])):
+        if text := "".join(data.get("text/markdown", "")):
+            data["text/markdown"] = NbdevLookup().linkify(text).splitlines(keepends=True)
 
 
 def is_test(cell: Any, follows_test: bool) -> bool:
@@ -102,7 +113,7 @@ class HideTests(Processor):
 
 
 class SiteFilter(processors.FilterDefaults):
-    """nbdev's processors, with ours in place of those that document exported cells."""
+    """nbdev's processors, with ours in place of those that document and link definitions."""
 
     def __init__(self, hides_tests: bool):
         self.hides_tests = hides_tests
@@ -110,5 +121,6 @@ class SiteFilter(processors.FilterDefaults):
     def base_procs(self) -> list:
         """The processors, in the order in which they run."""
         unused = (processors.add_fold, processors.mv_exports)
-        procs = [DocumentExports if proc is processors.add_show_docs else proc for proc in super().base_procs()]
-        return [proc for proc in procs if proc not in unused] + [HideTests] * self.hides_tests
+        ours = {processors.add_show_docs: DocumentExports, processors.add_links: add_links}
+        procs = [ours.get(proc, proc) for proc in super().base_procs() if proc not in unused]
+        return procs + [HideTests] * self.hides_tests

@@ -42,6 +42,11 @@ class Definitions(unittest.TestCase):
             self.assertEqual("return 2 * x" in text, directive == "exports")
             self.assertIn("{#double}" if directive == "exports" else "### double", text)
 
+    def test_names_are_linked_outside_signatures(self):
+        text = page('#| export\ndef wrap(\n    model,  # for `parallelize`\n):\n    "Call `parallelize`."')
+        self.assertIn("# for `parallelize`", text)
+        self.assertIn("Call [`parallelize`](", text)
+
     def test_public_methods_are_documented(self):
         text = page(f"#| export\n{CLASS}", "show_doc(Pair.swap)")
         self.assertEqual([text.count(said) for said in ("Exchange them.", "Their sum.", "Private.")], [1, 1, 0], text)
