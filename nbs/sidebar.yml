@@ -30,6 +30,7 @@ website:
         contents:
           - 00_core.ipynb
           - files.ipynb
+          - chapters.ipynb
           - exports.ipynb
           - console.ipynb
           - 01_config.ipynb
@@ -164,6 +165,7 @@ website:
         contents:
           - training/checks.ipynb
           - training/own_files.ipynb
+          - training/run_code.ipynb
           - training/same_run.ipynb
           - training/run.ipynb
           - training/trainer.ipynb
@@ -200,6 +202,7 @@ website:
           - jobs/stopped.ipynb
           - jobs/52_launch.ipynb
           - jobs/parameters.ipynb
+          - jobs/run_names.ipynb
           - jobs/53_netlab.ipynb
           - jobs/54_slurmlab.ipynb
           - jobs/55_sweep.ipynb

@@ -23,10 +23,10 @@ import cloudpickle
 from .core import UserError, write_atomic, writing
 
 # %% ../nbs/cells.ipynb #6f81b06e
-def _names(code: CodeType) -> set[str]:
+def global_names(code: CodeType) -> set[str]:
     "The names that code looks up among the globals."
     names = {step.argval for step in dis.get_instructions(code) if step.opname in ("LOAD_GLOBAL", "LOAD_NAME")}
-    return names.union(*(_names(inner) for inner in code.co_consts if isinstance(inner, CodeType)))
+    return names.union(*(global_names(inner) for inner in code.co_consts if isinstance(inner, CodeType)))
 
 
 def _module(name: str) -> list:
@@ -45,7 +45,7 @@ def _definition(code: FunctionType | type) -> list:
     from rscd_nb.torch_patches import code_and_globals  # not earlier: configurations are read without torch
 
     bytecode, namespace = code_and_globals(code)
-    used = {name: namespace[name] for name in sorted(_names(bytecode) & namespace.keys())}
+    used = {name: namespace[name] for name in sorted(global_names(bytecode) & namespace.keys())}
     closure = [cell.cell_contents for cell in code.__closure__ or ()]
     return [bytecode, code.__defaults__, code.__kwdefaults__, closure, used]
 
@@ -85,11 +85,11 @@ def _state(value: Any) -> Any:
         return []
 
 
-def _digest(value: Any, within: tuple[int, ...] = ()) -> str:
+def value_digest(value: Any, within: tuple[int, ...] = ()) -> str:
     "A digest that is the same in every process; `within` holds the values that contain this one."
     if value is None or isinstance(value, (int, float, str, bytes)):
         return repr(value)
-    parts = [] if id(value) in within else [_digest(part, (*within, id(value))) for part in _parts(value)]
+    parts = [] if id(value) in within else [value_digest(part, (*within, id(value))) for part in _parts(value)]
     parts = sorted(parts) if isinstance(value, (set, frozenset)) else parts
     return hashlib.sha256(repr([type(value).__name__, parts]).encode()).hexdigest()
 
@@ -128,7 +128,7 @@ def save_definition(
     name, version, pickled = name if name.isidentifier() else "custom", sys.version_info[:2], io.BytesIO()
     try:
         _Copier(pickled).dump(code)
-        digest = _digest([version, code])[:12]
+        digest = value_digest([version, code])[:12]
     except Exception as e:  # whatever the user's objects raise
         raise UserError(f"{key}: {name} uses a value that cannot be saved ({e}); create it inside {name}.") from None
     cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")

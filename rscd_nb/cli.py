@@ -9,6 +9,7 @@ __all__ = ['app', 'data_app', 'BENCHES', 'options', 'synthetic', 'check', 'show'
            'environment', 'main']
 
 # %% ../nbs/80_cli.ipynb #a64cbd09
+import subprocess
 import sys
 from pathlib import Path
 
@@ -376,6 +377,7 @@ def sweep_command(
         from rscd_nb.data.class_folders import warn_if_split_is_stale
         from rscd_nb.data.stand_in import write_missing
         from rscd_nb.jobs.sweep import SomeFailed, finished, load_sweep, run_in_turn, run_side_by_side, submit, workers_of
+        from rscd_nb.training.run_code import log_edits
 
     if network and (slurm or jobs > 1):
         raise UserError("runs in an emulated network run sequentially on this machine: leave out --slurm and --jobs, or --network.")
@@ -385,6 +387,7 @@ def sweep_command(
     if options and not slurm:
         raise UserError(f"{options[0]} is taken as an sbatch option: name a script with --slurm, or leave it out.")
     nodes, per_node = workers_of(slurm, options or ()) if slurm else (1, nproc)
+    log_edits()
     done = [finished(this.config(i), nodes * per_node, runs, network) for i in range(len(this))]
     print(f"{sum(done)} of {len(this)} runs have finished; {'all of them have' if len(this) > 1 else 'it has'} {this.words()}")
     for i in range(len(this)):
@@ -724,7 +727,7 @@ def environment():
         "network emulation": obstacle() or "ready",
         "Slurm": "sbatch found" if shutil.which("sbatch") else "no sbatch: --slurm needs a cluster's login node",
         "local Slurm cluster": f"needs {', '.join(missing)} (Debian: apt install slurm-wlm munge)" if (missing := missing_daemons()) else "ready: make slurm-lab",
-        "documentation site": "ready: make docs" if shutil.which("quarto") else "make docs needs Quarto, https://quarto.org",
+        "documentation site": "ready: make docs" if shutil.which("quarto") and not subprocess.run(["quarto", "--version"], capture_output=True).returncode else "make docs needs Quarto, https://quarto.org",
     }
     for name, value in lines.items():
         print(f"{name:19} {value}")

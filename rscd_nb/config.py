@@ -22,6 +22,7 @@ from typing import Any, Literal, Self, get_args
 import tomli_w
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, ValidationInfo, field_serializer, field_validator, model_validator
 
+import rscd_nb.chapters  # from here on, it notes which version of each chapter is imported
 from .core import UserError, expand, is_own, nearest, write_atomic
 from .files import locate, project_folder
 from .methods import OTHER_NAMES, suited_outer_step

@@ -172,6 +172,7 @@ def _details(rule: dict) -> list[str]:
         + ["adjusted logits"] * (rule.get("logit_adjustment", 0) > 0)
         + ["FixBN"] * (rule.get("fix_bn") is not None)
         + ["group norm"] * (rule.get("norm") == "group")
+        + [rule.get("code")] * bool(rule.get("code"))
     )
 
 # %% ../nbs/02_methods.ipynb #0eccc94a
@@ -209,6 +210,7 @@ _SETTINGS = {  # in a key -> for a reader
     "adjusted logits": "logit adjustment",
     "group norm": "GroupNorm",
     "FixBN": "FixBN",
+    "(edit[0-9a-f]{6})": r"\1",
 }
 
 

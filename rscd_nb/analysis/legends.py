@@ -15,6 +15,7 @@ from ..cells import is_from_cell
 from ..config import Config, read_config
 from ..core import UserError, read_json
 from ..records import packed_run
+from ..training.run_code import edit_tag, stored_edits
 
 # %% ../../nbs/analysis/legends.ipynb #c5ff2f7b
 def _settings(folder: Path) -> dict[str, Any]:
@@ -30,7 +31,10 @@ def _settings(folder: Path) -> dict[str, Any]:
     named = re.search(r"-[wv](\d+)-s\d+-[0-9a-f]{8}(?:-(.+))?$", folder.name)
     workers, network = (int(named[1]), named[2]) if named else (record.get("world_size"), record.get("network"))
     launch = {"workers": cfg.train.simulate or workers, "network": network, "simulate": bool(cfg.train.simulate)}
-    return cfg.public["train"] | cfg.public["data"] | launch
+    edits = record.get("edits") or stored_edits(folder) or {}
+    names = ", ".join([name.split(".", 2)[2] for name in edits][:2])
+    code = f"{edit_tag(edits)} ({names}{', ...' * (len(edits) > 2)})" if edits else "as shipped"
+    return cfg.public["train"] | cfg.public["data"] | launch | {"code": code}
 
 # %% ../../nbs/analysis/legends.ipynb #b84e5037
 def _keys_to_show(runs: list[dict[str, Any]]) -> list[str]:
@@ -40,7 +44,7 @@ def _keys_to_show(runs: list[dict[str, Any]]) -> list[str]:
         return len({tuple(run[key] for key in keys) for run in runs})
 
     differing = [key for key in dict.fromkeys(key for run in runs for key in run) if distinct(key) > 1]
-    shown = [key for key in ("name", "root", "partition", "model", "workers", "network") if key in differing]
+    shown = [key for key in ("name", "root", "partition", "model", "workers", "network", "code") if key in differing]
     for key in [key for key in differing if key not in shown]:
         if len(differing) <= 3 or distinct(*shown, key) > distinct(*shown):
             shown.append(key)

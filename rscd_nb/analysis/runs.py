@@ -24,6 +24,7 @@ from ..methods import display_names, in_words
 from ..records import PackedRun, read_packed
 from ..released import released_names
 from ..training.metrics import how_to_mend, is_data_bound, read_metrics
+from ..training.run_code import edit_tag
 
 # %% ../../nbs/analysis/runs.ipynb #bc673c58
 class Setting(NamedTuple):
@@ -147,7 +148,8 @@ class Run:
     def rule(self) -> dict:
         "Settings that define an arm: all that can change its numbers, except the seed."
         config = self.record["config"]
-        return _of_arm(tuple(config["train"].items())) | {k: config["data"][k] for k in ("loader", "decode_threads")}
+        rule = _of_arm(tuple(config["train"].items())) | {k: config["data"][k] for k in ("loader", "decode_threads")}
+        return rule | {"code": edit_tag(self.record.get("edits", {}))}
 
 
 @functools.lru_cache(10_000)  # tables and figures ask for it again and again

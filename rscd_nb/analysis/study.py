@@ -24,6 +24,7 @@ from ..core import UserError, expand, nearest, parse_network
 from ..files import locate
 from ..jobs.sweep import Sweep, load_sweep, run_side_by_side
 from ..released import released_names
+from ..training.run_code import current_edits
 
 # %% ../../nbs/analysis/study.ipynb #ad9058cf
 @dataclass(frozen=True)
@@ -138,12 +139,14 @@ def experiment_of(
 def by_experiment(
     runs: list[Run],  # finished
 ) -> dict[str, Run]:
-    "Runs by what they are a run of."
+    "The runs of the chapters' present code, by `experiment_of`."
+    edits = current_edits()
     return {
         experiment_of(
             Config.model_validate(run.record["config"]), run.record["world_size"], run.record.get("network")
         ): run
         for run in runs
+        if run.record.get("edits", {}) == edits
     }
 
 # %% ../../nbs/analysis/study.ipynb #951bc653

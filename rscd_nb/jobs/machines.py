@@ -17,10 +17,11 @@ from ..core import UserError
 from ..data.pipeline import read_dataset
 from ..distributed.topology import make_topology
 from ..distributed.transport import check_unlike
-from .launch import run_id
+from .run_names import run_id
 from ..launcher import connection, job_spec
 from ..launcher.agent import environment_with
 from ..launcher.job_spec import JobSpec, fewest_and_most, listed, nccl_conflict, versions
+from ..training.run_code import current_edits, edit_tag
 
 # %% ../../nbs/jobs/machines.ipynb #5d3b9603
 def spec_of_training(
@@ -35,6 +36,7 @@ def spec_of_training(
     for place in ("data.root", "data.preload"):
         del settings[place]
     alike = {"the command": "train", **versions(), **settings}
+    alike["the chapters' code"] = edit_tag(current_edits()) or "as shipped"
     if not cfg.data.local_folder:  # copies are compared when all have theirs
         data = read_dataset(cfg.data.root, cfg.data.on_bad_image)
         counts = f"{len(data.train)} training and {len(data.val)} validation images"

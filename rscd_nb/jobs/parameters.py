@@ -7,6 +7,7 @@ __all__ = ['EXAMPLE', 'refuse_unknown_parameters', 'configure']
 
 # %% ../../nbs/jobs/parameters.ipynb #ff003503
 import atexit
+import os
 import re
 import shutil
 import tempfile
@@ -24,7 +25,8 @@ from ..config import Config, DataConfig, TrainConfig, as_text, load_config, read
 from ..core import UserError, check_folder, expand, nearest
 from ..data.stand_in import write_missing
 from ..data.synthetic import write_synthetic
-from .launch import find_run
+from ..exports import warn_if_not_exported
+from .run_names import find_run
 from ..methods import OTHER_NAMES
 
 # %% ../../nbs/jobs/parameters.ipynb #0130ab54
@@ -129,6 +131,9 @@ def configure(
     **named: Any,  # values of keys, applied last; None leaves a key as it is
 ) -> tuple[Config, Path]:  # raises UserError
     "The configuration and the run folder that the experiment notebook's parameters describe."
+    if "RANK" not in os.environ:  # otherwise the launcher has checked
+        warn_if_not_exported.cache_clear()  # a kernel may outlive an edit
+        warn_if_not_exported()
     values = _flat(overrides or {}) | _flat({key: value for key, value in named.items() if value is not None})
     files = {half: str(file) for half, file in (("data", data_config), ("train", train_config)) if file}
     folder = None if run_dir in (None, "") else expand(str(run_dir))

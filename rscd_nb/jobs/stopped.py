@@ -59,7 +59,8 @@ def mention_stopped(
     if Path(sys.argv[0]).name not in ("rscd", "cli.py") or sys.argv[1:2] != ["train"] or run_dir.exists():
         return
     found = []
-    for config in run_dir.parent.glob(f"{escape(f'{cfg.data.name}-{cfg.train.name}-')}[wv]*/config.toml"):
+    family = re.sub(r"(.+)-[wv]\d+-s\d+-.*", r"\1", run_dir.name)  # the same data, training file and code
+    for config in run_dir.parent.glob(f"{escape(family)}-[wv]*/config.toml"):
         folder, steps = config.parent, [int(path.name[5:]) for path in config.parent.glob("checkpoints/step-*[0-9]")]
         workers = re.search(rf"-([wv])(\d+)-s\d+-[0-9a-f]{{8}}{re.escape(suffix)}$", folder.name)
         if (

@@ -100,6 +100,8 @@ def _config(path: Path, cell: dict, overrides: tuple[str, ...]) -> Config:  # ra
     together = {k: v for value in cell.values() if isinstance(value, dict) for k, v in value.items()}
     alone = {k: v for k, v in cell.items() if k not in ("data", "train") and not isinstance(v, dict)}
     own = [f"{k}={_toml(v)}" for k, v in (alone | together).items()]
+    if path.parent.name == "sweeps" and re.fullmatch(r".+-[0-9a-f]{8}", path.stem):  # by `_frozen`: what lies beside or above the copies is not the user's
+        own[:0] = [f"{half}.{key}={json.dumps(values[key], ensure_ascii=False)}" for half in ("data", "train") for values in [read_toml(Path(cell[half]), "configuration", may_be_empty=True)] for key in in_full(values, path)]
     try:
         return load_config(locate(cell["data"], path), locate(cell["train"], path), (*own, *overrides))
     except UserError as e:

@@ -25,6 +25,7 @@ from ..core import UserError, read_json, replacing, writing
 from ..models.resnet50 import make_model
 from ..algorithms.strategy import Parallel
 from ..distributed.process_group import raise_on_all_ranks
+from .run_code import changes_in_words, current_edits, stored_edits
 
 # %% ../../nbs/training/42_checkpoint.ipynb #4c4c7b55
 def _size(state: dict) -> int:  # bytes
@@ -262,6 +263,9 @@ def load_model(
     path = Path(run_dir) / "checkpoints" / "model.pt"
     if not path.is_file():
         raise UserError(f"there is no {path}; give the folder of a run that has been validated at least once.")
+    then, now = ({name: digest for name, digest in edits.items() if name.startswith("models.")} for edits in (stored_edits(Path(run_dir)) or {}, current_edits()))
+    changed = (words := changes_in_words(then, now)) and f"the code of {words} has changed since {run_dir} was trained"
+    state = None
     try:
         state = torch.load(path, map_location="cpu", weights_only=True)
         if is_from_cell(name := state["train"]["model"]) and not Path(name.rpartition(":")[0]).is_file():  # on another machine
@@ -269,5 +273,25 @@ def load_model(
         model = make_model(TrainConfig.model_validate(state["train"]), len(state["classes"]))
         model.load_state_dict(state["weights"])
     except (OSError, RuntimeError, ValueError, KeyError, EOFError, pickle.UnpicklingError) as e:
+        if changed and state:
+            raise UserError(f"{changed}, and its weights do not fit the model; restore the code to load them.") from None
         raise UserError(f"{path} is damaged ({type(e).__name__}, {path.stat().st_size} bytes); delete the run's folder and train it again.") from None
+    if changed:
+        logger.warning(f"warning: {changed}; the model is built with the present code")
     return model.eval(), state["classes"]
+
+# %% ../../nbs/training/42_checkpoint.ipynb #4860359c
+def load_scored(
+    run_dir: Path,  # a finished run
+    model: nn.Module,  # changed in place, and left in evaluation mode
+    scored: nn.Module | None = None,  # the averaged model, if it is in memory
+) -> None:  # raises UserError
+    "Load the averaged model's weights and buffers into a model of the same architecture."
+    path = run_dir / "checkpoints" / "model.pt"
+    if scored is None and not path.is_file():  # only the record was kept
+        return logger.warning(f"warning: there is no {path}, so the model keeps its initial weights; delete {run_dir} to train it again")
+    try:
+        model.load_state_dict(torch.load(path, map_location="cpu", weights_only=True)["weights"] if scored is None else scored.state_dict())
+    except (OSError, RuntimeError, ValueError, KeyError, EOFError, pickle.UnpicklingError) as e:
+        raise UserError(f"{path} is damaged or holds another model ({type(e).__name__}); train in another folder, or delete {run_dir}.") from None
+    model.eval()

@@ -28,11 +28,12 @@ from ..data.loader import loader_class, reshuffles, steps_per_epoch
 from ..data.memory import check_images_fit, memory_for
 from ..data.pipeline import partition, read_dataset
 from ..data.preload import preload
-from ..distributed.process_group import pick_device
+from ..distributed.process_group import gather, pick_device
 from ..models.resnet50 import find_model, make_model
 from ..models.weights import load_weights
 from .batch_split import check_division
 from .own_files import code_files
+from .run_code import changes_in_words, current_edits
 
 # %% ../../nbs/training/checks.ipynb #6099203d
 def allows_uneven_batches(t: TrainConfig) -> bool:
@@ -198,7 +199,10 @@ def make_run_dir(
 
 # %% ../../nbs/training/checks.ipynb #a30144ed
 def check_ranks_agree(cfg: Config, data: RoadData) -> None:
-    "Raise UserError on all ranks unless they have the same images, configuration and custom files."
+    "Raise UserError on all ranks unless they have the same chapters, images, configuration and custom files."
+    for rank, theirs in enumerate(edits := gather(current_edits())):
+        if words := changes_in_words(edits[0], theirs):
+            raise UserError(f"workers 0 and {rank} differ in {words}; export the same code on every node.")
     files = [path.read_bytes().hex() for name, path in code_files(cfg.train).items() if not is_from_cell(f"{name}:")]
     mine = hashlib.sha256(json.dumps([data.digest, cfg.train.model_dump(mode="json"), files]).encode()).hexdigest()
     digests = [None] * dist.get_world_size()

@@ -7,8 +7,9 @@ __all__ = ['Run']
 
 # %% ../../nbs/training/run.ipynb #37b9b2dc
 import math
+import os
 from collections.abc import Generator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from pathlib import Path
 from typing import Any, Self
 
@@ -24,10 +25,11 @@ from ..data.partition import save_partition
 from ..distributed.process_group import World, gather, process_group, raise_on_all_ranks
 from ..models.resnet50 import make_model
 from ..models.weights import load_weights
-from .checkpoint import images_of
+from .checkpoint import checkpoints_in, images_of, load_scored
 from .checks import check_ranks_agree, make_run_dir, plan
 from .own_files import forget_edited_modules, keep_files
 from .pauses import Stopwatch
+from .run_code import changes_in_words, current_edits, keep_edits, log_edits, warn_of_unused_edits
 from .run_summary import log_plan
 from .run_warnings import doubts_about_copies
 from .same_run import check_same_run, finished_record
@@ -50,6 +52,15 @@ def _closing(track: Tracker) -> Generator[None]:
     finally:
         track.close(failed)
 
+
+def _interruption(run_dir: Path) -> KeyboardInterrupt:
+    "A KeyboardInterrupt that says how to resume. Jupyter shows it without a traceback."
+    step = max(checkpoints_in(run_dir / "checkpoints"), default=0)
+    start = f"resume from the checkpoint of step {step}" if step else "start over, as there is no checkpoint yet"
+    error = KeyboardInterrupt(f"training in {run_dir} was interrupted; run the cells or the script again to {start}.")
+    vars(error)["_render_traceback_"] = lambda: [f"KeyboardInterrupt: {error}"]
+    return error
+
 # %% ../../nbs/training/run.ipynb #284f9cbd
 class Run:
     "One worker's part in an experiment. Creating it checks the configuration, and reads and partitions the data."
@@ -70,7 +81,8 @@ class Run:
         self.record = finished_record(Path(run_dir), self.plan)  # None: there is something left to train
         self.folder, self.provenance = make_run_dir(run_dir), provenance()
         self.duplicates: list[str] = []  # warnings about images that are in both splits
-        self._pretrained, self._is_open = "", False
+        self._pretrained, self._is_open, self._edits = "", False, current_edits()
+        self.on_error = ExitStack()  # callbacks that free resources when training ends early
 
     def build_model(self) -> nn.Module:
         "The configured model, with the same initial weights on every worker."
@@ -95,7 +107,7 @@ class Run:
         t, steps_per_epoch = self.cfg.train, self.plan.steps_per_epoch
         torch.manual_seed(t.seed + self.world.rank)  # dropout differs between workers
         steps = 0 if self.record else int(min(t.max_steps or math.inf, t.epochs * steps_per_epoch))
-        self.track = Tracker(self.cfg, self.folder, self.world, steps)
+        self.track, self._model = Tracker(self.cfg, self.folder, self.world, steps), model
         with ExitStack() as stack:
             stack.enter_context(_closing(self.track))
             stack.enter_context(process_group(self.world, t.timeout))
@@ -108,6 +120,9 @@ class Run:
 
     def _announce(self) -> None:
         "Write the configuration and the partition, compare them between workers, and log what is about to happen."
+        if "RANK" not in os.environ:  # otherwise the launcher has checked
+            warn_of_unused_edits()
+        log_edits()
         if all(gather(bool(self.record))):
             logger.info(f"{self.folder} has finished already; delete the folder to run it again")
             return
@@ -115,6 +130,7 @@ class Run:
         with raise_on_all_ranks():
             if self.world.leads_folder:
                 keep_files(self.cfg.train, self.folder)
+                keep_edits(self.folder)
                 with writing(path := self.folder / "config.toml"):
                     save_config(self.cfg, path)
                 self.save_partition()
@@ -134,10 +150,26 @@ class Run:
         with writing(self.folder / "partition.npz"):
             save_partition(self.folder, data.train.labels, shards, data.classes, title)
 
+    def load_result(
+        self,
+        scored: nn.Module | None = None,  # the model of the last validation; None reads it from the folder
+    ) -> dict:
+        "Load the weights that a finished run scored into the model that was given to `wrap`, and return the record."
+        assert self.record, "the run has not finished"
+        load_scored(self.folder, self._model, scored)
+        return self.record
+
     def __enter__(self) -> Self:
         if not self._is_open:
             raise UserError("this run is not connected; create a new Run and call wrap, or run all cells again.")
+        if words := changes_in_words(self._edits, current_edits()):
+            _connection.close()
+            raise UserError(f"the code of {words} has changed since this run was created; run all cells again.")
         return self
 
-    def __exit__(self, *error: Any) -> None:
-        _connection.__exit__(*error)
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, traceback: Any) -> None:
+        callbacks = self.on_error.pop_all()
+        with callbacks if error else nullcontext():
+            _connection.__exit__(kind, error, traceback)
+        if isinstance(error, KeyboardInterrupt):
+            raise _interruption(self.folder) from None

@@ -11,6 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import torch
+from loguru import logger
 
 from ..config import Config, read_config
 from ..core import UserError, read_json
@@ -19,6 +20,7 @@ from .checkpoint import images_of
 from .checks import Plan
 from .metrics import how_to_mend
 from .own_files import changed_files
+from .run_code import changes_in_words, current_edits, stored_edits
 
 # %% ../../nbs/training/same_run.ipynb #8a6863b7
 def _trained_with(run_dir: Path) -> Config | None:
@@ -42,7 +44,7 @@ _MAY_CHANGE = {"preload", "on_bad_image", "timeout", "keep_checkpoints", "save_m
 
 
 def check_same_run(cfg: Config, run_dir: Path) -> None:
-    "Raise UserError if a folder holds the results of other settings, or has finished with other custom files."
+    "Raise UserError if a folder has results of other settings or code, or has finished with other custom files."
     if not (before := _trained_with(run_dir)):
         return
     old, new = before.public, cfg.public
@@ -51,6 +53,14 @@ def check_same_run(cfg: Config, run_dir: Path) -> None:
     if keys:
         named = ", ".join(f"{half}.{key} = {old[half][key]} (now {new[half][key]})" for half, key in keys)
         raise UserError(f"{run_dir} was trained with {named}; train in another folder, or delete this one.")
+    if (edits := stored_edits(run_dir)) is None:
+        if words := changes_in_words({}, current_edits()):
+            logger.warning(f"{run_dir} does not record the code that it began with, and resumes with edited {words}")
+    elif words := changes_in_words(edits, current_edits()):
+        raise UserError(
+            f"the code of {words} has changed since {run_dir} was trained; "
+            "train in another folder, or restore the code."
+        )
     if (run_dir / "record.json").is_file() and (changed := changed_files(cfg.train, run_dir)):
         raise UserError(
             f"{next(iter(changed))} has changed since {run_dir} was trained; "

@@ -103,8 +103,15 @@ class StepLog:
         self._start()
 
 # %% ../../nbs/training/step_log.ipynb #a9411434
+def loop_error(function: str, problem: str) -> UserError:
+    "The error for an edited function of the training chapter that leaves out a part of its job."
+    return UserError(f"{function} in nbs/training/train.ipynb {problem}; correct the function and run nbdev_export.")
+
+
 def epoch_metrics(parallel: Parallel, progress: Progress, batch_size: int) -> dict[str, float | None]:
     "The epoch's mean loss over workers, and images per second; `batch_size` is this process's."
+    if not (progress.images and parallel.steps):
+        raise loop_error("train_step", f"never called {'worker.backward' if progress.images else 'log.step'}")
     total = torch.tensor(progress.loss * batch_size, dtype=torch.float64, device=parallel.world.device)
     dist.all_reduce(total)
     mean_loss = total.item() / progress.images

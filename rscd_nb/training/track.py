@@ -33,6 +33,7 @@ from ..console import log_stream, log_to_console
 from ..core import UserError, read_jsonl, write_atomic, writing
 from ..distributed.process_group import World
 from ..launcher.progress import Pace
+from .run_code import current_edits
 
 PACKAGES = ("rscd-nb", "torch", "torchvision", "decent-dp", "nvidia-dali-cuda110", "nvidia-dali-cuda120", "nvidia-dali-cuda130")  # their versions are recorded
 
@@ -270,6 +271,7 @@ class Tracker:
     ):
         self.run_dir, self.name, self.main = run_dir, cfg.train.name, world.leads_folder
         self._config = json.loads(json.dumps(cfg.model_dump(mode="json")), parse_constant=str)  # JSON has no infinity
+        self.edits = current_edits()
         start_log(run_dir, world.rank, self.main)
         self._interval = float(os.environ.get("TQDM_MININTERVAL", 1))  # seconds
         self._bar = tqdm(total=steps, desc=cfg.train.name, unit="step", disable=not (self.main and steps), mininterval=self._interval, dynamic_ncols=True, file=log_stream())
@@ -290,7 +292,7 @@ class Tracker:
         with writing(path):
             write_atomic(path, "".join(json.dumps(line) + "\n" for line in lines))
             self._file = open(path, "ab", buffering=0)
-        state = {"steps": self._bar.total, "job": os.environ.get("RSCD_JOB"), "host": platform.node(), "started": time.time(), "from_step": step, "config": self._config}
+        state = {"steps": self._bar.total, "job": os.environ.get("RSCD_JOB"), "host": platform.node(), "started": time.time(), "from_step": step, "config": self._config, "edits": self.edits}
         with writing(self.run_dir / "state.json"):
             write_atomic(self.run_dir / "state.json", json.dumps(state))
         self._bar.update(step)

@@ -20,6 +20,7 @@ from ..data.pipeline import partition
 from ..distributed.process_group import raise_on_all_ranks
 from ..models.loss import make_criteria
 from ..models.resnet50 import make_model
+from ..released import moved_names
 from .batch_split import images_of_workers, of_machines
 from .checkpoint import drop_checkpoints, save_model
 from .loaders import Loaders, gather_bad_images, local_shards, make_loaders
@@ -30,6 +31,7 @@ from .resuming import TrainState, resume
 from .run import Run
 from .run_summary import data_wait_warning, log_result, make_record
 from .saving import Checkpointer
+from .step_log import loop_error
 from .track import Tracker
 
 # %% ../../nbs/training/trainer.ipynb #ba87f362
@@ -72,6 +74,17 @@ def _tune_convolutions() -> None:
         torch.backends.cudnn.benchmark = True
 
 
+def _check_metrics(metrics: dict) -> None:
+    "Raise UserError if the metrics of an epoch are incomplete, or cannot be written as JSON."
+    trained = ("train_loss", "images_per_s")
+    for key in dict.fromkeys((*trained, "val_loss", "top1", "top5", "val_images", "confusion", *metrics)):
+        function = "train_epoch" if key in trained else "evaluate"
+        if key not in metrics:
+            raise loop_error(function, f"returned no {key!r}")
+        if isinstance(metrics[key], Tensor):
+            raise loop_error(function, f"returned {key!r} as a tensor instead of a number or list")
+
+
 def _log_epoch(line: dict) -> None:
     "Log the metrics of a validated epoch."
     text = "epoch {epoch}: train loss {train_loss:.3f}, val loss {val_loss:.3f}, top-1 {top1:.2f} %, top-5 {top5:.2f} %"
@@ -87,9 +100,13 @@ class Trainer:
         self.state = resume(run.folder, parallel, run.plan.data)
         self.progress = self.state.progress
         self._has_warned = False  # of a slow loader
+        self._scored: nn.Module | None = None  # the model of the last validation
+        self._epoch_starts: list[tuple[int, int]] = []  # epochs and steps
         _tune_convolutions()
         _balance(run, parallel, self.state)
         self.loaders = _attach_data(run, parallel, self.state)
+        for loader in self.loaders:
+            run.on_error.callback(getattr(loader, "close", bool))
         self.checkpointer = Checkpointer(run.folder, parallel, self.state)
         if self.state.is_new and parallel.steps:  # a machine that joined would have nothing if the others were lost
             self.checkpointer.save()
@@ -103,6 +120,9 @@ class Trainer:
 
     def set_train_mode(self) -> None:
         "Call `model.train()`. After `fix_bn` epochs, BatchNorm keeps the averaged model's statistics."
+        self._epoch_starts.append(start := (self.progress.epochs, self.parallel.steps))
+        if self.progress.batches >= self.run.plan.steps_per_epoch and self._epoch_starts.count(start) > 1:
+            raise loop_error("train_epoch", "did not call progress.finish_epoch")
         if self.progress.epochs == self.cfg.fix_bn and not self.progress.batches:
             self.parallel.take_statistics(self.parallel.averaged(self.loaders.calibration_images()))
         for model in self.parallel.models:
@@ -121,6 +141,7 @@ class Trainer:
     def report(self, model: nn.Module, metrics: dict, traits: list) -> None:
         "Log a validated epoch, and save the averaged model with the outlier statistics of its `traits_of`."
         run, parallel, classes = self.run, self.parallel, self.run.plan.data.classes
+        _check_metrics(metrics)
         outliers = gather_outliers(traits)
         seconds = None if self.cfg.simulate else self.progress.train_seconds
         line = dict(epoch=self.progress.epochs, step=parallel.steps, train_seconds=seconds, **metrics)
@@ -128,6 +149,7 @@ class Trainer:
             consensus=consensus_distance(parallel.models), lr=parallel.lr, bytes_sent=round(parallel.bytes_sent)
         )
         self.history.append(line)
+        self._scored = model
         with raise_on_all_ranks():
             run.track.log("epoch", **line)
             if run.world.leads_folder:
@@ -138,9 +160,11 @@ class Trainer:
             logger.warning(data_wait_warning(run.cfg, share, self.loaders.train.threads))
 
     def finish(self) -> dict:
-        "Wait for pending messages, then write and return the record."
+        "Wait for pending messages, write the record and return it. The model gets the weights that were scored."
         run, parallel = self.run, self.parallel
         self.checkpointer.close()
+        if self._epoch_starts and self._scored is None:
+            raise loop_error("validate", "was not called, or did not call trainer.report")
         if not self.history:
             raise UserError(f"{run.folder}/metrics.jsonl is missing lines; delete {run.folder} to train it again.")
         bad = gather_bad_images(run.plan.data, self.loaders)
@@ -150,9 +174,15 @@ class Trainer:
         record = make_record(
             run.cfg, run.plan, parallel, run.provenance, self.history, bad, took_part, seconds, name, waited
         )
+        record["edits"] = run.track.edits
         with raise_on_all_ranks():  # no worker reports success before the record is there
             run.track.record(record)
         log_result(record, run.duplicates)
         if self.cfg.simulate:
             drop_checkpoints(run.folder)
-        return record
+        run.record = record
+        return run.load_result(self._scored)
+
+    def validate(self, train_metrics: dict) -> dict:
+        "The training chapter's `validate`, which was a method in earlier releases."
+        return moved_names(__name__, "rscd_nb.training.train", ["validate"])("validate")(self, train_metrics)
