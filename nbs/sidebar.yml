@@ -107,6 +107,8 @@ website:
           - distributed/process_group.ipynb
           - distributed/devices.ipynb
           - distributed/loop_monitor.ipynb
+          - distributed/optimizer_hooks.ipynb
+          - distributed/evaluation.ipynb
           - distributed/optimizer_buckets.ipynb
           - distributed/loaded_weights.ipynb
           - distributed/loop_check.ipynb

@@ -67,3 +67,8 @@ def moved_names(
         return getattr(import_module(home), name)
 
     return find
+
+# %% ../nbs/released.ipynb #df1f13bd
+def moved_method(home: str, name: str) -> Callable[..., Any]:
+    "Return a method that calls the function `name` of the module `home`."
+    return lambda self, *args, **kwargs: getattr(import_module(home), name)(self, *args, **kwargs)

@@ -33,7 +33,7 @@ from .devices import has_graphs
 from .sampling import ChangeDetector, dense_stride
 from .topology import Topology
 from .transport import Exchange, MemoryExchange, Pending
-from ..released import Renamed
+from ..released import Renamed, moved_method
 from ..torch_patches import storage_uses
 
 # %% ../../nbs/distributed/bucket.ipynb #7a18277e
@@ -42,33 +42,30 @@ class FlatBucket:
 
     def __init__(
         self,
-        params: list[Tensor],  # of any shapes
-        starts: list[int],  # of each in the flat tensor
+        params: list[Tensor],
+        starts: list[int],  # each parameter's offset in the flat tensor
     ) -> None:
         self.params, self._starts = params, starts
 
-    def views(
-        self,
-        flat: Tensor,  # laid out as this bucket
-    ) -> list[Tensor]:  # in the order of `self.params`, with their shapes
-        "Parameters, or gradients, as views of a flat tensor."
+    def views(self, flat: Tensor) -> list[Tensor]:
+        "Return one view of `flat` for each parameter, with its shape and strides."
         places = zip(self.params, self._starts)
         return [flat[start : start + p.numel()].as_strided(p.shape, dense_stride(p)) for p, start in places]
 
 # %% ../../nbs/distributed/bucket.ipynb #d3089ea7
 def _is_shared(p: Tensor) -> bool:
-    "Tell whether somebody else holds the memory of a parameter."
+    "Return whether another tensor or process shares the parameter's memory."
     is_in_shared_memory = p.device.type == "cpu" and p.is_shared()  # always True on a GPU
     return is_in_shared_memory or storage_uses(p) > storage_uses(torch.nn.Parameter(torch.empty(1)))
 
 
 class FlatParameters(FlatBucket):
-    "Parameters side by side in one flat tensor, in whose memory they lie where they can."
+    "Parameters in one flat float32 tensor. Where possible, they share its memory."
 
     def __init__(
         self,
-        named: Sequence[tuple[str, Tensor]],  # parameters with their names in the model
-        device: torch.device,  # of the flat tensor
+        named: Sequence[tuple[str, Tensor]],  # as from `named_parameters()`
+        device: torch.device,
     ) -> None:
         self.names, params = [n for n, _ in named], [p for _, p in named]
         self.pieces, size = lay_out(params)
@@ -86,14 +83,14 @@ class FlatParameters(FlatBucket):
 
     @property
     def padding(self) -> Tensor:
-        'Places in `flat` between parameters. int2 has no code for "no change", so what lies there moves like a weight.'
+        "Indices of `flat` between the parameters. Compression can make these elements nonzero."
         ends = [*self._starts[1:], len(self.flat)]
         between = [torch.arange(piece.start + piece.numel, end) for piece, end in zip(self.pieces, ends)]
         return torch.cat(between).to(self.flat.device)
 
     @property
     def _copied(self) -> dict[torch.dtype, list[int]]:
-        "The numbers of the parameters that lie elsewhere, by dtype."
+        "Indices of the parameters that do not share the memory of `flat`, by dtype."
         found = defaultdict(list)
         for k, (p, pointer) in enumerate(zip(self.params, self._pointers)):
             if p.data_ptr() != pointer and p.numel():
@@ -102,7 +99,7 @@ class FlatParameters(FlatBucket):
 
     @torch.no_grad()
     def read_weights(self) -> None:
-        "Bring the flat tensor up to date."
+        "Copy the parameters that have their own memory into `flat`."
         for dtype, numbers in self._copied.items():
             if dtype.itemsize < 4:
                 self._read_high_bits(dtype, numbers)
@@ -110,7 +107,7 @@ class FlatParameters(FlatBucket):
                 torch._foreach_copy_([self._places[k] for k in numbers], [self.params[k] for k in numbers])
 
     def _read_high_bits(self, dtype: torch.dtype, numbers: list[int]) -> None:
-        "Replace `flat`, rounded to 16 bits, by these parameters. Elsewhere the same is subtracted and added, exactly."
+        "Copy 16-bit parameters into `flat`, keeping the low-order bits that only `flat` has."
         rounded, parts = self.flat.to(dtype), chunks(self.flat, on_gpu=1)
         if dtype == torch.float16:  # parameters of other dtypes may exceed its range
             rounded.nan_to_num_()
@@ -123,7 +120,7 @@ class FlatParameters(FlatBucket):
 
     @torch.no_grad()
     def write_weights(self) -> None:
-        "Give the parameters what the flat tensor has."
+        "Copy `flat` into the parameters that have their own memory."
         for dtype, numbers in self._copied.items():
             weights, places = [self.params[k].data for k in numbers], [self._places[k] for k in numbers]
             if dtype == torch.float64:
@@ -140,13 +137,13 @@ class SharingOptimizer(Protocol):
 
 
 class SharedMoment:
-    "The second moment of an optimizer on its way to the peers."
+    "Exchanges the second moment of an optimizer with the peers."
 
     def __init__(
         self,
-        optimizer: SharingOptimizer,  # has the moment of these parameters
-        params: Sequence[Tensor],  # of a bucket
-        channel: int,  # of the transport
+        optimizer: SharingOptimizer,
+        params: Sequence[Tensor],
+        channel: int,  # the transport's channel
     ) -> None:
         self._optimizer, self._params, self.channel = optimizer, params, channel
         self._wire = Bf16([], WireSettings())
@@ -154,7 +151,7 @@ class SharedMoment:
 
     @property
     def shared(self) -> list[Tensor]:
-        "What peers average."
+        "The tensors that peers average."
         return [t for p in self._params for t in self._optimizer.shared(p)]
 
     def send(self, exchange: Exchange | MemoryExchange, group: tuple[int, ...]) -> int:  # bytes
@@ -164,7 +161,7 @@ class SharedMoment:
         return self.pending.bytes
 
     def mix(self, rank: int, step: float) -> None:
-        "Take in the messages of the pending exchange, and go so many times the way to their mean."
+        "Wait for the pending exchange, and move by the fraction `step` towards the group's mean."
         if not (pending := self.pending):
             return
         pending.wait()
@@ -178,75 +175,53 @@ class SharedMoment:
 
 # %% ../../nbs/distributed/bucket.ipynb #1fec86a1
 class GossipBucket(FlatParameters, Renamed):
-    "Flat parameters, the state of their compression, and one exchange at a time."
+    "Flat parameters with their compression state and their pending exchange."
 
     _renamed = {"step_to_mean": "mixing_weight"}
+    mix = moved_method("rscd_nb.distributed.engine", "mix_weights")
+    send = moved_method("rscd_nb.distributed.engine", "send_weights")
 
     def __init__(
         self,
-        named: Sequence[tuple[str, Tensor]],  # parameters with their names in the model
-        device: torch.device,  # of the flat tensor
-        wire: Callable[[list[Piece]], Wire],  # makes the compression for parameters that lie in these places
-        groups: list[tuple[int, ...]],  # those that this worker is ever in, of two or more
+        named: Sequence[tuple[str, Tensor]],  # as from `named_parameters()`
+        device: torch.device,
+        wire: Callable[[list[Piece]], Wire],  # creates the compression for a layout of parameters
+        groups: list[tuple[int, ...]],  # this worker's groups of two or more, over all rounds
         phase: int = 0,  # with exchanges every k steps: sent at steps t with t % k == phase
-        channel: int = 0,  # of the transport
+        channel: int = 0,  # the transport's channel
     ) -> None:
         super().__init__(named, device)
         self.phase, self.channel = phase, channel
         self.wire = wire(self.pieces)
         self.wire_state: dict[tuple[int, ...], list[Tensor]] = {}  # by group
         self.restart_wire(groups)
-        self.exchange: Exchange | MemoryExchange  # the transport, once there is one
+        self.exchange: Exchange | MemoryExchange  # set by the engine's `connect`
         self.pending: Pending | None = None
         self.stream: Any = None  # the `Stream` of a bucket that travels in fragments; `pending` is then the oldest
-        self.rounds = 0  # of the topology, taken so far: the next one's number
-        self.steps = 0  # of the optimizer
+        self.rounds = 0  # gossip rounds so far
+        self.steps = 0  # optimizer steps so far
         self.sent_in = 0  # the step of the latest exchange
-        self.rounds_left = 0  # of that step, not started yet
-        self.memory: dict[str, Tensor] = {}  # of an algorithm
-        self.moment: SharedMoment | None = None  # of an optimizer that shares its second moment
+        self.rounds_left = 0  # rounds of that step that have not started
+        self.memory: dict[str, Tensor] = {}  # an algorithm's own tensors, saved with the state
+        self.moment: SharedMoment | None = None  # if the optimizer shares its second moment
         self.mixing_weight: Callable[[tuple[int, ...], int], float] = lambda group, rank: 1.0  # for unequal machines
-        self.send_buffer: Tensor | None = None  # the message of the exchange before, whose memory is used again
-        self.may_change = False  # whether somebody may change weights while their message is on its way
-        self.is_sent_late = False  # when the next forward pass begins, for the loop changes weights after each step
-        self._changes: ChangeDetector | None = None  # of the weights since the step, if they may change
+        self.send_buffer: Tensor | None = None  # the previous message, whose memory is reused
+        self.may_change = False  # whether a script may edit the weights while they are in flight
+        self.is_sent_late = False  # sent at the next forward pass, because the loop edits weights after each step
+        self._changes: ChangeDetector | None = None
 
     def restart_wire(
         self,
         groups: list[tuple[int, ...]] | None = None,  # None: those that have a state
-        reference: Tensor | None = None,  # weights that all workers have, laid out as `flat`; None: `flat`
+        reference: Tensor | None = None,  # flat weights that are equal on all workers; None: `flat`
     ) -> None:
-        "Begin the compression's state anew."
+        "Reset the compression state."
         start = self.flat if reference is None else reference
         groups = list(self.wire_state) if groups is None else groups
         self.wire_state = {g: self.wire.initial_state(start, len(g), seed=group_seed(g)) for g in groups}
 
-    def mix(
-        self,
-        rank: int,  # of this worker
-    ) -> None:
-        "Same as `engine.mix_weights`."
-        from rscd_nb.distributed.engine import mix_weights
-
-        mix_weights(self, rank)
-
-    def send(
-        self,
-        exchange: Exchange | MemoryExchange,  # the transport
-        topology: Topology,  # names the group of the next round
-        rank: int,  # of this worker
-    ) -> int:  # bytes
-        "Same as `engine.send_weights`."
-        from rscd_nb.distributed.engine import send_weights
-
-        return send_weights(self, exchange, topology, rank)
-
-    def encode(
-        self,
-        group: tuple[int, ...],  # of two or more
-        rank: int,  # of this worker
-    ) -> Tensor:
-        "The message of the weights for a group, in the memory of the previous one."
+    def encode(self, group: tuple[int, ...], rank: int) -> Tensor:
+        "Compress the weights for a group of two or more, reusing the previous message's memory."
         message = self.wire.encode(self.flat, self.wire_state[group], group.index(rank), self.send_buffer)
         if message is self.flat and self.may_change:
             message = torch.empty_like(self.flat) if self.send_buffer is None else self.send_buffer
@@ -283,7 +258,7 @@ class GossipBucket(FlatParameters, Renamed):
         return self._changes is not None and self._changes.is_changed(not self._copied, step)
 
     def state_dict(self) -> dict:
-        "All state of the bucket but its weights, which are the model's."
+        "Return the bucket's state, without the model's weights. Waits for exchanges in flight."
         self.wait()
         return {
             "names": self.names,
@@ -300,11 +275,8 @@ class GossipBucket(FlatParameters, Renamed):
             "stream": self.stream and self.stream.state_dict(),
         }
 
-    def load_state_dict(
-        self,
-        state: dict,  # by `state_dict`
-    ) -> None:
-        "Go on from a saved state."
+    def load_state_dict(self, state: dict) -> None:
+        "Restore the state that `state_dict` returned."
         if bool(self.stream) != bool(state.get("stream")):
             raise UserError(
                 f"the gossip state was saved {'without' if self.stream else 'with'} streaming (sync_every='auto', "
@@ -328,11 +300,11 @@ class GossipBucket(FlatParameters, Renamed):
             self.stream.load_state_dict(state["stream"], self.steps, self.flat.device)
 
     def _here(self, tensors: list[Tensor]) -> list[Tensor]:
-        "Saved tensors on the bucket's device; what has no dimension is a count for the CPU."
+        "Move saved tensors to the bucket's device. Scalars are counters, and stay on the CPU."
         return [t.to(self.flat.device) if t.ndim else t for t in tensors]
 
     def _exchange_again(self, saved: list | None) -> Pending | None:
-        "An exchange from what `saved_exchange` kept of it."
+        "Rebuild an exchange from the result of `saved_exchange`."
         return Pending(tuple(saved[0]), self._here(saved[1])) if saved else None
 
 
@@ -347,7 +319,7 @@ _Item = TypeVar("_Item")
 
 
 def split_by_size(
-    items: Sequence[_Item],  # in their order
+    items: Sequence[_Item],
     size_of: Callable[[_Item], int],  # bytes
     limit_mb: float,  # MiB
 ) -> list[list[_Item]]:
@@ -375,10 +347,10 @@ def fill_buckets(
 
 # %% ../../nbs/distributed/bucket.ipynb #11d5c0bd
 def assign_phases(
-    sizes: list[int],  # of the buckets
+    sizes: list[int],  # elements of each bucket
     sync_every: int,  # steps between two exchanges of a bucket
 ) -> list[int]:  # a phase for each bucket
-    "Phases that carry about the same."
+    "Assign buckets to phases, so that each step sends about the same amount."
     load, phases = [0] * sync_every, [0] * len(sizes)
     for b in sorted(range(len(sizes)), key=lambda b: (-sizes[b], b)):
         phases[b] = load.index(min(load))
@@ -400,7 +372,7 @@ def plan_buckets(
 
 # %% ../../nbs/distributed/bucket.ipynb #a3471b1c
 class _WeightUse(TorchFunctionMode):
-    "Notes the weights that each module uses."
+    "Records the parameters that each module uses."
 
     def __init__(self, model: nn.Module) -> None:
         super().__init__()
@@ -434,9 +406,9 @@ class LayerBuckets:
     def just_in_time(
         self,
         buckets: list[GossipBucket],  # with a pending exchange
-        mix: Callable[[list[GossipBucket]], None],  # takes in what is still pending
+        mix: Callable[[list[GossipBucket]], None],  # mixes those that are still pending
     ) -> Generator[None]:
-        "Have buckets mixed during a forward pass, each before its first use."
+        "Mix each bucket just before the forward pass first uses it."
         with ExitStack() as hooks:
             if not self._used:
                 mix(buckets)
@@ -451,7 +423,7 @@ class LayerBuckets:
 
     @contextmanager
     def _first_pass(self) -> Generator[None]:
-        "Note who uses which weights. Compiled modules take no hooks: with them every pass waits for everything."
+        "Record which module uses which parameters. With compiled modules, every pass waits for all buckets."
         modules, use = list(self.model.modules()), _WeightUse(self.model)
         if any(map(_is_compiled, modules)):
             yield
@@ -465,12 +437,12 @@ class LayerBuckets:
 
 # %% ../../nbs/distributed/bucket.ipynb #36e21d1f
 def check_compression(
-    name: str,  # as the user wrote it
-    wire: type[Wire],  # its class
-    topology: Topology,  # in which messages travel
-    option: str = "train.wire",  # as the user calls it, for the sentence of an error
+    name: str,  # the compression, as the user wrote it
+    wire: type[Wire],
+    topology: Topology,
+    option: str = "train.wire",  # the option's name in an error message
 ) -> None:  # raises UserError
-    "Refuse a compression that cannot mix weights, or not in groups of this size."
+    "Raise `UserError` if a compression cannot mix weights in this topology."
     largest = max(len(g) for groups in topology.rounds for g in groups)
     if wire.changes_only:
         raise UserError(f"{option} {name} is for strategy diloco; choose int2 for short messages, or another one.")

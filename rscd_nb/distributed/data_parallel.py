@@ -24,7 +24,7 @@ from torch.distributed.algorithms.join import Join, JoinHook
 from ..core import UserError
 from .bucket import GossipBucket
 from .collectives import consensus_distance as distance_to_mean
-from .ddp_interface import DDPInterface, take_attributes, original_ddp
+from .ddp_interface import DDPInterface, original_ddp, take_attributes
 from .devices import is_gpu, synchronize
 from .engine import GossipEngine
 from .loop_monitor import LoopMonitor, WithoutBatches
@@ -44,10 +44,10 @@ os.environ.setdefault("NCCL_LAUNCH_ORDER_IMPLICIT", "1")
 
 # %% ../../nbs/distributed/data_parallel.ipynb #d4a7547c
 def _option(name: str) -> Any:
-    "An attribute of the model that is one of its options."
+    "Return a property for one of the engine's options."
 
     def get(self: Any) -> Any:
-        "As the argument of this name."
+        "The constructor's argument of this name."
         return "auto" if name == "sync_every" and self.engine.options.is_auto else getattr(self.engine.options, name)
 
     def set_to(self: Any, value: Any) -> None:
@@ -60,7 +60,7 @@ def _option(name: str) -> Any:
 
 
 def _finish_exchanges(buckets: list[GossipBucket]) -> None:
-    "Wait for the messages of the last step: a worker that ended now would hang up on peers that still listen."
+    "Wait for the last messages at exit, so that peers do not lose their connection while receiving."
     if hasattr(sys, "last_value"):  # the process ends with an error
         return
     for bucket in buckets:
@@ -72,39 +72,66 @@ def _finish_exchanges(buckets: list[GossipBucket]) -> None:
 
 # %% ../../nbs/distributed/data_parallel.ipynb #1813f888
 class GossipDataParallel(DDPInterface):
-    "A module whose workers average weights with a few peers, in place of torch's DistributedDataParallel."
+    """A drop-in replacement for `DistributedDataParallel` that trains by gossip.
+
+    Each rank updates its own replica with its local gradient, and then averages its weights with a few peers.
+    Evaluate and save inside `with model.averaged():`, which all ranks must enter.
+
+    Args:
+        module: The model, already on its device.
+        device_ids: The module's GPU. Inputs are moved there.
+        output_device, dim: Ignored.
+        broadcast_buffers: Whether buffers that the loop changes on rank 0 reach all ranks.
+        init_sync: Whether all ranks start from the weights and buffers of rank 0.
+        process_group: The ranks that train the model. Default: all.
+        bucket_cap_mb: MiB of weights per message. Default: one message.
+        compression: "fp32", "bf16", "int8", "int4", "int2", "lowrank", or "FILE.py:CLASS".
+        compression_rank: The rank of "lowrank".
+        topology: A name or a `Topology`. Default: chosen by the number of ranks.
+        workers_per_node: Default: as launched by torchrun.
+        sync_every: Steps between two exchanges of a weight, or "auto" to adapt to the link.
+        overlap: Steps until a fragment is mixed. This or either of the next two selects streaming gossip.
+        outer_lr, outer_momentum: The outer optimizer, SGD with Nesterov momentum. Default: chosen by `sync_every`.
+        order: "atc" mixes before the forward pass, "awc" before the update. Default: chosen by `between`.
+        rounds_per_step: Gossip rounds per step. Default: one, or that of a loaded state.
+        between: "workers", or "machines" to average gradients within each machine and gossip between machines.
+        timeout: Seconds until an error names a rank that does not answer.
+        correct_noise: Whether Adam's second moment and `clip_grad_norm_` are rescaled to match the mean gradient,
+            and unsupported loops fall back to All-Reduce.
+        **ddp_arguments: Other arguments of DDP. Those that would change the result raise an error.
+    """
 
     bucket_cap_mb, sync_every, order = _option("bucket_cap_mb"), _option("sync_every"), _option("order")
     rounds_per_step, between, correct_noise = _option("rounds_per_step"), _option("between"), _option("correct_noise")
     engine_class = GossipEngine
-    outer_options: dict[str, Any] = {}  # of DiLoCo
+    outer_options: dict[str, Any] = {}  # set by `DiLoCoDataParallel`
     _unset: frozenset[str] = frozenset()  # options that a saved state decides
 
     def __init__(
         self,
-        module: nn.Module,  # on its device, the same on all workers
-        device_ids: list[int | torch.device] | None = None,  # the module's GPU, to which inputs are then moved
-        output_device: int | torch.device | None = None,  # without effect
-        dim: int = 0,  # without effect
-        broadcast_buffers: bool | None = True,  # whether all take buffers that the loop changes on rank 0
-        init_sync: bool = True,  # whether workers begin with the weights and buffers of rank 0
-        process_group: dist.ProcessGroup | None = None,  # the workers; None: all processes
-        bucket_cap_mb: float | None = None,  # weights of a message, MiB; None: all in one
+        module: nn.Module,
+        device_ids: list[int | torch.device] | None = None,
+        output_device: int | torch.device | None = None,
+        dim: int = 0,
+        broadcast_buffers: bool | None = True,
+        init_sync: bool = True,
+        process_group: dist.ProcessGroup | None = None,
+        bucket_cap_mb: float | None = None,
         *,
-        compression: str = "int2",  # fp32, bf16, int8, int4, int2, lowrank, or FILE.py:CLASS
-        compression_rank: int = 2,  # of lowrank
-        topology: str | Topology | None = None,  # as for `make_topology`; None: `default_topology`
-        workers_per_node: int | None = None,  # of a machine; None: as torchrun says
-        sync_every: int | Literal["auto"] = 1,  # steps between two exchanges of a weight; auto: as the link allows
-        overlap: int | None = None,  # steps until a fragment is mixed; this or the next two select streaming
-        outer_lr: float | None = None,  # of the outer step; None: as suits `sync_every`
-        outer_momentum: float | None = None,  # Nesterov's; likewise
-        order: Literal["atc", "awc"] | None = None,  # mix before the forward pass, or the update; None: by `between`
-        rounds_per_step: int | None = None,  # gossip rounds; None: one, or those of a loaded state
-        between: Literal["workers", "machines"] = "workers",  # machines: the workers of each stay equal
-        timeout: float = 600,  # seconds; a worker silent for so long is named by an error
-        correct_noise: bool = True,  # Adam and clip_grad_norm_ take gradients for as long as their mean over workers
-        **ddp_arguments: Any,  # others of DDP: taken if they do no harm
+        compression: str = "int2",
+        compression_rank: int = 2,
+        topology: str | Topology | None = None,
+        workers_per_node: int | None = None,
+        sync_every: int | Literal["auto"] = 1,
+        overlap: int | None = None,
+        outer_lr: float | None = None,
+        outer_momentum: float | None = None,
+        order: Literal["atc", "awc"] | None = None,
+        rounds_per_step: int | None = None,
+        between: Literal["workers", "machines"] = "workers",
+        timeout: float = 600,
+        correct_noise: bool = True,
+        **ddp_arguments: Any,
     ) -> None:  # raises UserError on all workers
         options = GossipOptions(
             compression=ddp_arguments.pop("wire", compression),
@@ -157,7 +184,7 @@ class GossipDataParallel(DDPInterface):
 
     @property
     def bytes_sent(self) -> int:
-        "Size of this worker's messages so far; between machines, of its machine's."
+        "Bytes that this rank has sent so far; with `between='machines'`, that its machine has."
         return self.engine.bytes_sent + round(self.monitor.gradients.bytes_sent)
 
     @property
@@ -165,10 +192,10 @@ class GossipDataParallel(DDPInterface):
         "Each choice of `sync_every='auto'`, with its first step and the measurements behind it."
         return self.engine.schedules
 
-    zero_grad = nn.Module.zero_grad  # as of any module
+    zero_grad = nn.Module.zero_grad
 
     def _wrap(self, module: nn.Module, workers: Workers, options: GossipOptions) -> None:
-        "Have a module, and no buckets yet."
+        "Set up the module and its engine. Buckets are created at the first optimizer step."
         DDPInterface.__init__(self)
         kind = StreamEngine if options.streams else self.engine_class
         self.module, self.engine = module, kind(module, workers, options, algorithm=self)
@@ -179,7 +206,7 @@ class GossipDataParallel(DDPInterface):
         self._eager_after_forward = torch.compiler.disable(LoopMonitor.after_forward)
 
     def _meet_workers(self, init_sync: bool, with_buffers: bool) -> None:  # raises UserError on all workers
-        "Compare the workers of a script, and begin with the same weights."
+        "Check that all ranks have the same options and shapes, and broadcast the initial weights."
         module, workers, options = self.module, self.engine.workers, self.engine.options
         workers.places, machines = workers.meet("GossipDataParallel(...)", whereabouts()), None
         weights, buffers = shared_parameters(module), shared_buffers(module) if init_sync and with_buffers else {}
@@ -204,36 +231,24 @@ class GossipDataParallel(DDPInterface):
         self.monitor = LoopMonitor(self)
         Finalize(self, _finish_exchanges, (self.engine.buckets,), exitpriority=0)  # when unused, or the process ends
 
-    def mix(
-        self,
-        bucket: GossipBucket,  # whose exchange may be pending
-    ) -> None:
-        "Take in the messages. Of a pair, `bucket.flat += (theirs - mine) / 2`, with both weights as they were sent."
+    def mix(self, bucket: GossipBucket) -> None:
+        "Apply the pending exchange, if there is one. For a pair: `bucket.flat += (theirs - mine) / 2`."
         self.engine.mix(bucket)
 
-    def update(
-        self,
-        bucket: GossipBucket,  # whose gradients are ready
-    ) -> None:
-        "A hook before the optimizer's step, empty here: the place to change gradients."
+    def update(self, bucket: GossipBucket) -> None:
+        "A hook just before the optimizer step. Override it to modify gradients."
         self.engine.update(bucket)
 
-    def send(
-        self,
-        bucket: GossipBucket,  # with new weights
-    ) -> None:
-        "Start an exchange with the peers of the bucket's next round, if its phase has come."
+    def send(self, bucket: GossipBucket) -> None:
+        "Start the bucket's next exchange, if it is due."
         self.engine.send(bucket)
 
-    def is_due(
-        self,
-        bucket: GossipBucket,  # any
-    ) -> bool:
-        "Tell whether a bucket is sent in this step."
+    def is_due(self, bucket: GossipBucket) -> bool:
+        "Return whether the bucket is sent in this step."
         return self.engine.is_due(bucket)
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
-        "The module's output."
+        "Mix the messages that are due, and run the module."
         is_layerwise = self._eager_before_forward(self, torch.compiler.is_compiling())
         if self.device_ids and is_gpu(self.device):
             args, kwargs = move_inputs((args, kwargs), self.device)
@@ -242,24 +257,24 @@ class GossipDataParallel(DDPInterface):
                 output = self.module(*args, **kwargs)
         else:
             output = self.module(*args, **kwargs)
-        if self.monitor.buffers.are_watched or self.monitor.latest_inputs.has_norms:
+        if self.monitor.buffers.are_watched or self.monitor.evaluation.latest_inputs.has_norms:
             self._eager_after_forward(self.monitor, args, kwargs)
         return output
 
-    def _before_forward(self, is_compiled: bool) -> bool:  # whether messages are left to the layers
-        "Take in what the forward pass needs."
+    def _before_forward(self, is_compiled: bool) -> bool:  # True if mixing is left to the layers
+        "Mix the buckets that the forward pass needs."
         self.monitor.before_forward()
         may_mix = self.engine.may_wait(self.training) and self.monitor.allows_mixing()
         return may_mix and self.engine.before_forward(is_compiled)
 
     def finish_pending(self) -> None:
-        "Take in the messages that an evaluation would. One worker may call it alone."
+        "Mix the messages that the next forward pass would. One rank may call it alone."
         if self.monitor.allows_mixing():
             self.engine.mix_all(self.engine.arriving())
 
     @contextmanager
     def no_sync(self) -> Generator[None]:
-        "As in DDP, for accumulating gradients; an optimizer's step inside exchanges nothing."
+        "Accumulate gradients, as with DDP. An optimizer step inside this context exchanges nothing."
         before, self.require_backward_grad_sync = self.require_backward_grad_sync, False
         try:
             yield
@@ -269,46 +284,24 @@ class GossipDataParallel(DDPInterface):
     @contextmanager
     def averaged(
         self,
-        batches: Iterable[Any] | None = None,  # this worker's, for BatchNorm, as a loader gives them
+        batches: Iterable[Any] | None = None,  # this rank's batches for BatchNorm, such as a DataLoader
     ) -> Generator["GossipDataParallel"]:
-        """Have the mean of all workers' weights and buffers, to evaluate or to save. All workers enter together.
+        """Swap in the mean of all replicas' weights and buffers, to evaluate or to save. All ranks must enter.
 
-        The mean gets statistics of BatchNorm of its own, from `batches` or the latest examples of the training."""
-        self.monitor.meet("averaged()")
-        self.engine.end_overlap()
-        self.finish_pending()
-        stepped = {id(p) for bucket in self.engine.buckets for p in bucket.params}
-        weights = [p for p in shared_parameters(self.module).values() if p.requires_grad or id(p) in stepped]
-        with self.monitor.unwatched():
-            tensors = [*weights, *self.monitor.buffers.to_average]  # other weights are alike
-            with self.engine.workers.communication():
-                for bucket in self.engine.buckets:
-                    bucket.wait()  # the weights themselves may be on their way
-                own = [t.clone() for t in tensors]
-            was_averaged, self.monitor.is_averaged = self.monitor.is_averaged, True
-            try:
-                with self.engine.workers.communication():
-                    self.engine.workers.average(tensors)
-                    self.monitor.latest_inputs.measure(self.engine.workers.average, batches)
-                yield self
-            finally:
-                self.monitor.is_averaged = was_averaged
-                with torch.no_grad():
-                    for t, mine in zip(tensors, own):
-                        t.copy_(mine)
-                    for bucket in self.engine.buckets:
-                        if not bucket.is_sent_late:
-                            bucket.note_weights()
+        The local replica is restored on exit. BatchNorm is recalibrated on `batches`, or else on the latest
+        training inputs."""
+        with self.monitor.evaluation.averaged(batches):
+            yield self
 
     def consensus_distance(self) -> float:
-        "Distance of the workers to their mean, relative to its norm. All workers ask together."
+        "Return the replicas' distance to their mean, relative to its norm. All ranks must call it."
         self.monitor.meet("consensus_distance()")
         self.finish_pending()
         with self.engine.workers.communication():
             return distance_to_mean([self.module], self.process_group)
 
     def gossip_state_dict(self) -> dict[str, Any]:
-        "What a worker saves beside its own model and optimizer, to go on exactly."
+        "Return this rank's gossip state. Save it with the model and the optimizer to resume exactly."
         if self.engine.workers.machine:
             self.engine.workers.meet("gossip_state_dict()")
         self.monitor.send_late()
@@ -318,9 +311,9 @@ class GossipDataParallel(DDPInterface):
 
     def load_gossip_state_dict(
         self,
-        state: dict[str, Any],  # what `gossip_state_dict` gave on the same rank
+        state: dict[str, Any],  # from `gossip_state_dict` on the same rank
     ) -> None:  # raises UserError
-        "Go on from a saved state, before or after the model and the optimizer do. All workers load together."
+        "Load a gossip state, before or after the model and the optimizer. All ranks must call it."
         self.engine.check_state(state)
         self.engine.workers.meet("load_gossip_state_dict()")
         self.engine.options.choose_rounds(self._unset, state.get("rounds_per_step", 1), state.get("order"))
@@ -338,7 +331,7 @@ class GossipDataParallel(DDPInterface):
         self.monitor.load_state_dict(state.get("loop"))
 
     def __deepcopy__(self, memo: dict[int, Any]) -> "GossipDataParallel":
-        "Another model with the same settings, such as a moving average of this one."
+        "Return a copy with the same options, such as for a moving average."
         if not self.engine.workers.machine:
             self.finish_pending()
         copy = type(self).__new__(type(self))
@@ -354,11 +347,11 @@ class GossipDataParallel(DDPInterface):
 
     def join(
         self,
-        divide_by_initial_world_size: bool = True,  # without effect
-        enable: bool = True,  # False: all workers have as many batches
-        throw_on_early_termination: bool = False,  # whether all stop with the first
+        divide_by_initial_world_size: bool = True,  # ignored
+        enable: bool = True,  # False: all ranks have the same number of batches
+        throw_on_early_termination: bool = False,  # stop all ranks when the first runs out of batches
     ) -> Join:
-        "As in DDP: train inside `with model.join():` if workers may have unlike numbers of batches."
+        "Return a context for training with uneven inputs, as with DDP."
         if enable and self.engine.workers.machine:
             raise UserError(
                 "between='machines' needs as many batches on all workers, as DistributedSampler gives them; "
@@ -367,15 +360,13 @@ class GossipDataParallel(DDPInterface):
         return Join([self], enable, throw_on_early_termination)
 
     def join_hook(self, **kwargs: Any) -> JoinHook:
-        "For `join`: what a worker does that has no batch left."
+        "Return the hook that lets a rank without batches keep exchanging."
         return WithoutBatches(self.monitor)
 
     @property
     def join_device(self) -> torch.device:
-        "For `join`."
         return self.device
 
     @property
     def join_process_group(self) -> dist.ProcessGroup:
-        "For `join`."
         return self.process_group

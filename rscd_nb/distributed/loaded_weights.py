@@ -6,14 +6,26 @@
 __all__ = []
 
 # %% ../../nbs/distributed/loaded_weights.ipynb #8d0743a6
+from typing import Any
+from weakref import WeakSet
+
 import torch
 from loguru import logger
+from torch import nn
 
 from rscd_nb.distributed.engine import GossipEngine
 from rscd_nb.distributed.replicas import checksum, shared_buffers, shared_parameters, trained_parameters
 
 # %% ../../nbs/distributed/loaded_weights.ipynb #5b329966
 _SAMPLE = 1024  # elements of a weight that show whether it was loaded
+
+_watchers: WeakSet["LoadedWeights"] = WeakSet()
+
+
+def weights_loaded(module: nn.Module, incompatible_keys: Any) -> None:
+    "A `load_state_dict` hook. It is a plain function, so that the module can be copied and pickled."
+    for watcher in _watchers:
+        watcher.has_new_weights |= watcher._engine.module is module
 
 
 class LoadedWeights:
@@ -24,6 +36,8 @@ class LoadedWeights:
         self.has_new_weights = self.has_new_state = False  # loaded since the last step
         self._has_loaded_alone = self._has_told_of_loading = False
         self._start: int | None = None  # checksum of the weights that all were given when the model was wrapped
+        _watchers.add(self)
+        engine.module.register_load_state_dict_post_hook(weights_loaded)
 
     @property
     def was_replaced(self) -> bool:

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from typing import Any, Protocol, Self
 from weakref import proxy
 
+import torch
 import torch.distributed as dist
 from loguru import logger
 from torch import Tensor, nn
@@ -38,26 +39,26 @@ class Algorithm(Protocol):
     def send(self, bucket: Any, /) -> None: ...
 
 # %% ../../nbs/distributed/local_replica.ipynb #b10daf5f
-_RENEWAL = 100  # exchanges of a bucket until the first worker of a machine gives the others its weights
+_RENEWAL = 100  # exchanges between two broadcasts inside a machine
 
 
 class LocalReplica:
-    "A worker's model, with what it needs to gossip."
+    "A worker's model, with its buckets, topology and noise estimate."
 
     topology: Topology  # set by `arrange`
-    wire_class: type[Wire]  # likewise
+    wire_class: type[Wire]  # set by `arrange`
     noise_budget: int | None = None  # see `GradientNoise`
 
     def __init__(
         self,
-        module: nn.Module,  # the same on all workers
-        workers: Workers,  # that train it
-        options: GossipOptions,  # of the exchanges
+        module: nn.Module,
+        workers: Workers,
+        options: GossipOptions,
         algorithm: Algorithm | None = None,  # the owner of this object, weakly referenced; None: this object
     ) -> None:
         self.module, self.workers, self.options = module, workers, options
         self.algorithm: Any = proxy(self if algorithm is None else algorithm)
-        self.weights = list(shared_parameters(module).values())  # at the latest forward pass
+        self.weights = list(shared_parameters(module).values())  # as of the latest forward pass
         self.buckets: list[GossipBucket] = []
         self.layers = LayerBuckets(module)
         self.noise = GradientNoise(workers.models, self.noise_budget)
@@ -68,20 +69,20 @@ class LocalReplica:
     @classmethod
     def for_world(
         cls,
-        module: nn.Module,  # the same on all workers
-        world: World,  # this worker, which may be a simulated one
-        options: GossipOptions,  # checked already
-        algorithm: Algorithm | None = None,  # as for the constructor
+        module: nn.Module,
+        world: World,  # this worker, real or simulated
+        options: GossipOptions,  # already validated
+        algorithm: Algorithm | None = None,
         timeout: float = 600,  # seconds
     ) -> Self:  # raises UserError on all workers
-        "A replica among all workers of a run, with a topology and no buckets yet."
+        "Create a replica among all workers of a run. Its buckets are added later."
         self = cls(module, Workers.of(world, timeout), options, algorithm)
         places = gather((platform.node(), world.local_rank)) if options.between == "machines" else []
         self.join_machine(self.arrange(places))
         return self
 
-    def arrange(self, places: list[Any]) -> tuple[int, ...] | None:  # workers of each machine, if machines gossip
-        "Find the topology, from each worker's machine and local rank; raises UserError."
+    def arrange(self, places: list[Any]) -> tuple[int, ...] | None:  # the machines' sizes, if machines gossip
+        "Choose the topology and the compression, given each worker's machine and local rank."
         size, each, machines = self.workers.size, self.options.workers_per_node, None
         if self.options.between == "machines":
             if size < dist.get_world_size():
@@ -93,11 +94,11 @@ class LocalReplica:
         return machines
 
     def check_compression(self) -> None:  # raises UserError
-        "Refuse a compression that does not fit the topology."
+        "Raise `UserError` if the compression does not support the topology."
         check_compression(self.options.compression, self.wire_class, self.topology, "compression")
 
     def join_machine(self, machines: tuple[int, ...] | None, are_equal: bool = False) -> None:
-        "If machines gossip, have the workers of each share one model. All workers call it together."
+        "If machines gossip, make the workers of each share one replica. All workers must call it."
         if machines:
             machine = self.workers.join_machine(machines)
             self.noise = GradientNoise(len(machines), self.noise_budget)
@@ -105,7 +106,7 @@ class LocalReplica:
                 machine.pass_on(p.detach())
 
     def renew_machine(self, bucket: GossipBucket) -> None:
-        "Now and then give all workers of a machine the weights of the first, and what it remembers of peers."
+        "Periodically broadcast weights and compression state inside a machine, so that its workers cannot drift."
         machine = self.workers.machine
         if machine and machine.group and bucket.rounds % _RENEWAL == _RENEWAL - 1:
             bucket.read_weights()
@@ -114,11 +115,11 @@ class LocalReplica:
             bucket.write_weights()
 
     def plan_buckets(self, named: Sequence[tuple[str, Tensor]]) -> list[tuple[list[tuple[str, Tensor]], int]]:
-        "The parameters of each bucket, and its phase."
+        "Return the parameters and the phase of each bucket."
         return plan_buckets(named, self.options.bucket_cap_mb, self.options.sync_every)
 
     def new_buckets(self, named: Sequence[tuple[str, Tensor]], channels: int = 1) -> list[GossipBucket]:
-        "Buckets for these parameters, each with so many channels of the transport."
+        "Create buckets for these parameters, each with `channels` channels of the transport."
         return [
             GossipBucket(run, self.workers.device, self._new_wire, [], phase, channels * k)
             for k, (run, phase) in enumerate(self.plan_buckets(named))
@@ -128,7 +129,7 @@ class LocalReplica:
         return self.wire_class(pieces, WireSettings(self.options.compression, int(self.options.compression_rank)))
 
     def connect(self, buckets: Sequence[GossipBucket]) -> None:
-        "Open the transport of new buckets. All workers call it together."
+        "Open the transport for new buckets. All workers must call it."
         channels = sum(2 if bucket.moment else 1 for bucket in buckets)
         exchange = self.workers.open_exchange(self.topology, channels)
         for bucket in buckets:
@@ -139,18 +140,22 @@ class LocalReplica:
 
     def begin_exchanges(
         self,
-        bucket: GossipBucket,  # a connected one
-        reference: Tensor | None = None,  # weights that all workers have; None: the bucket's
+        bucket: GossipBucket,
+        reference: Tensor | None = None,  # weights that are equal on all workers; None: the bucket's
         groups: list[tuple[int, ...]] | None = None,  # for which the compression keeps a state; None: the topology's
     ) -> None:
-        "Begin to remember what peers have."
+        "Initialize the compression state from weights that all workers know."
         bucket.restart_wire(self.topology.groups_of(self.workers.model_rank) if groups is None else groups, reference)
 
     def wait_for(self, bucket: GossipBucket) -> None:
-        "Wait for a bucket's pending exchange, if there is one, and count the time."
+        "Wait for the bucket's pending exchange, if there is one, and record the time."
         if bucket.pending:
             with self.advisor.waiting():
                 bucket.pending.wait()
+
+    def may_wait(self, is_training: bool) -> bool:
+        "Return whether a forward pass may wait for peers. A machine's workers wait together; one may evaluate alone."
+        return not self.workers.machine or (is_training and torch.is_grad_enabled())
 
     def count_step(self, bucket: GossipBucket) -> None:
         "Count a step of a bucket. Those of the first bucket are timed."
@@ -159,7 +164,7 @@ class LocalReplica:
             self.advisor.end_step(self.options.sync_every)
 
     def end_overlap(self) -> None:
-        "Make the fragments in flight due now, if the replica sends any."
+        "Make all fragments in flight due now. Only streams have any."
 
     @property
     def schedules(self) -> list[dict[str, Any]]:
@@ -168,26 +173,26 @@ class LocalReplica:
 
     @property
     def corrects_noise(self) -> bool:
-        "True if gradients are taken for as long as their mean over workers."
+        "Whether the noise correction is active."
         return self.options.correct_noise and self.workers.models > 1
 
-    def observe_noise(self, loss_scale: Tensor | None = None) -> Tensor:  # the share of their length that a mean keeps
-        "Look at the gradients of a step."
+    def observe_noise(self, loss_scale: Tensor | None = None) -> Tensor:
+        "Update the noise estimate, and return the norm of the mean gradient over that of the local one."
         self.noise.observe([p for p in self.weights if p.is_floating_point()], loss_scale)
         return self.noise.kept.sqrt()
 
-    def remove_noise(self, optimizer: Optimizer, after_step: bool = False) -> bool:  # whether there was any
-        "Have an optimizer remember squared gradients as short as those of the workers' mean."
+    def remove_noise(self, optimizer: Optimizer, after_step: bool = False) -> bool:
+        "Rescale the optimizer's second moment to that of the mean gradient. Return whether it has one."
         ids = {id(p) for bucket in self.buckets for p in bucket.params}
         return remove_noise(optimizer, ids, self.noise.kept, after_step)
 
     @property
     def _sizes(self) -> list[int] | None:
-        "Workers of each machine, if machines gossip."
+        "The number of workers on each machine, if machines gossip."
         return list(self.workers.machine.sizes) if self.workers.machine else None
 
     def state_dict(self) -> dict[str, Any]:
-        "The buckets of each optimizer, the noise estimate, and whose they are. Waits for pending messages."
+        "Return the state of the buckets and of the noise estimate. Waits for pending messages."
         exchanges = dict.fromkeys(bucket.exchange for bucket in self.buckets)
         with self.workers.communication():
             buckets = [[b.state_dict() for b in self.buckets if b.exchange is each] for each in exchanges]
@@ -195,7 +200,7 @@ class LocalReplica:
         return mine | {"buckets": buckets, "noise": self.noise.state_dict() if self.options.correct_noise else None}
 
     def check_state(self, state: dict[str, Any]) -> None:  # raises UserError
-        "Refuse the state of another worker, or of other machines."
+        "Raise `UserError` if the state belongs to another rank or to other machines."
         saved, here = (state["rank"], state["workers"]), (self.workers.rank, self.workers.size)
         if saved != here:
             known = "the gossip state is that of rank {} of {}, and this is rank {} of {}".format(*saved, *here)

@@ -9,63 +9,73 @@ __all__ = []
 import itertools
 import weakref
 from collections.abc import Callable, Generator
-from contextlib import contextmanager, suppress
-from functools import cache, partial
+from contextlib import contextmanager
+from functools import cache
 from multiprocessing.util import Finalize
 from typing import Any
-from weakref import WeakMethod
 
 import torch
 from loguru import logger
-from torch import Tensor, nn
-from torch.distributed import DistError, PrefixStore
+from torch import Tensor
+from torch.distributed import PrefixStore
 from torch.distributed.algorithms.join import Join, JoinHook
 from torch.optim import Optimizer
-from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
-from ..core import UserError
-from .bucket import GossipBucket
-from .buffers import Buffers, LatestInputs
-from .engine import GossipEngine
-from .loaded_weights import LoadedWeights
-from .loop_check import GradientSharing, shares_moment
-from .noise import remembers_squares
-from .optimizer_buckets import OptimizerBuckets, weights_of
-from .process_group import Lookout
-from .replicas import shared_parameters, trained_parameters
-from .transport import backend_for
-from ..torch_patches import NextCall, hooked_steps, watch_scalers, wrap_clipping, wrap_scaler_step
+from rscd_nb.core import UserError
+from rscd_nb.distributed.bucket import GossipBucket
+from rscd_nb.distributed.buffers import Buffers
+from rscd_nb.distributed.engine import GossipEngine
+from rscd_nb.distributed.evaluation import Evaluation
+from rscd_nb.distributed.loaded_weights import LoadedWeights, weights_loaded
+from rscd_nb.distributed.loop_check import GradientSharing, shares_moment
+from rscd_nb.distributed.noise import remembers_squares
+from rscd_nb.distributed.optimizer_buckets import OptimizerBuckets
+from rscd_nb.distributed.optimizer_hooks import register_monitor
+from rscd_nb.distributed.process_group import Lookout
+from rscd_nb.distributed.replicas import shared_parameters, trained_parameters
+from rscd_nb.distributed.transport import backend_for
 
 # %% ../../nbs/distributed/loop_monitor.ipynb #97ee005b
-_SMALL, _SELDOM = 2**18, 32  # weights and backward passes: their mean costs as much as a step of DDP
-_numbers = itertools.count()
-_monitors: weakref.WeakValueDictionary[int, "LoopMonitor"] = weakref.WeakValueDictionary()  # in the order of making
-
-
-def _monitors_of(optimizer: Optimizer) -> list["LoopMonitor"]:
-    "The monitors of the models whose weights an optimizer steps, in the same order on all workers."
-    return [monitor for _, monitor in sorted(_monitors.items()) if monitor.optimizers.is_trained_by(optimizer)]
-
-
-def _call(method: WeakMethod) -> None:
-    "Call the method of an object that may be gone."
-    if function := method():
-        function()
-
-
 @cache
-def _tell_of_correction(workers: int) -> None:
+def _log_correction(workers: int) -> None:
     logger.info(
         f"Adam's second moment and clip_grad_norm_ are rescaled to match All-Reduce over {workers} workers; "
         "correct_noise=False disables this"
     )
 
 
-def _weights_loaded(module: nn.Module, incompatible_keys: Any) -> None:
-    "Remember that a wrapped module was given other weights: its peers remember the old ones."
-    for monitor in _monitors.values():
-        if monitor.model.module is module:
-            monitor.loaded.has_new_weights = True
+class NoiseCorrection:
+    "Makes clipping and Adam's second moment behave as with the mean gradient."
+
+    def __init__(self, engine: GossipEngine, gradients: GradientSharing) -> None:
+        self._engine, self._gradients = engine, gradients
+        self.is_applied = False  # in the current step
+
+    @property
+    def _is_active(self) -> bool:
+        return self._engine.corrects_noise and not self._gradients.are_averaged
+
+    def _observe(self, loss_scale: Tensor | None = None) -> None:
+        if self._gradients.are_new:
+            self._engine.observe_noise(loss_scale)
+            self._gradients.are_new = False
+            if self._engine.workers.rank == 0:
+                _log_correction(self._engine.workers.models)
+
+    def norm_ratio(self, weights: list[Tensor]) -> Tensor | float:
+        "Return the norm of the mean gradient over that of the local one, or 1 for another model's weights."
+        ids = {id(p) for p in self._engine.weights} if self._is_active else ()
+        if not any(id(p) in ids for p in weights):
+            return 1.0
+        self._observe()
+        return self._engine.noise.kept.sqrt()
+
+    def apply(self, optimizer: Optimizer, after_step: bool) -> None:
+        "Rescale the second moment of a supported optimizer, once per step."
+        is_supported = self._is_active and remembers_squares(optimizer) and self._gradients.suit(optimizer)
+        if is_supported and not (self.is_applied or shares_moment(optimizer)):
+            self._observe(None if after_step else getattr(optimizer, "grad_scale", None))  # a fused one unscales itself
+            self.is_applied = self._engine.remove_noise(optimizer, after_step)
 
 # %% ../../nbs/distributed/loop_monitor.ipynb #055a78f3
 def _apply_deferred(buckets: list[GossipBucket]) -> None:
@@ -78,7 +88,7 @@ def _apply_deferred(buckets: list[GossipBucket]) -> None:
 
 @contextmanager
 def _deferred(buckets: list[GossipBucket]) -> Generator[None]:
-    "Leave weights as they are, and keep their change inside for `_apply_deferred`."
+    "Leave the weights unchanged, and store what happens to them inside for `_apply_deferred`."
     for bucket in buckets:
         bucket.read_weights()
     own = [bucket.flat.clone() for bucket in buckets]
@@ -90,112 +100,36 @@ def _deferred(buckets: list[GossipBucket]) -> Generator[None]:
         bucket.write_weights()
 
 # %% ../../nbs/distributed/loop_monitor.ipynb #f4be0e1c
-class _Step(dict):
-    "A call of `optimizer.step`: its keyword arguments, and its place among the steps that are running."
-
-    running: weakref.WeakValueDictionary[int, "_Step"] = weakref.WeakValueDictionary()  # by id, outermost first
-
-    def __init__(self, optimizer: Optimizer, kwargs: dict[str, Any]) -> None:
-        super().__init__(kwargs)
-        self.optimizer = optimizer
-        functions = hooked_steps(type(optimizer)) or [type(optimizer).step]
-        steps = list(self.running.values())
-        own = [k for k, step in enumerate(steps) if step.optimizer is optimizer]
-        if len(own) >= len(functions):  # no base class is left to step: these have raised, and a traceback holds them
-            for step in steps[own[0] :]:
-                step.end()
-            own = []
-        self.is_torchs = functions[len(own)].__module__.startswith("torch.optim.")
-        around = {id(p) for step in self.running.values() for p in weights_of(step.optimizer)}
-        self.is_outermost = not around or around.isdisjoint(map(id, weights_of(optimizer)))
-        self.running[id(self)] = self
-
-    def end(self) -> None:
-        self.running.pop(id(self), None)
-
-# %% ../../nbs/distributed/loop_monitor.ipynb #916ae14d
-def _before_step(optimizer: Optimizer, args: tuple, kwargs: dict) -> tuple[tuple, dict] | None:
-    "Have models prepare for new weights, now or when the closure has computed the gradients."
-    if not (monitors := _monitors_of(optimizer)):
-        return None
-    step = _Step(optimizer, kwargs)
-    waiting: list[Callable[[], None]] = [partial(monitor.check_step, optimizer) for monitor in monitors]
-    if step.is_outermost:
-        waiting += [partial(monitor.begin_step, optimizer) for monitor in monitors]
-    if step.is_torchs:
-        waiting += [partial(monitor.correct, optimizer, False) for monitor in monitors]
-
-    def prepare() -> None:
-        while waiting:  # a closure may be called several times a step
-            waiting.pop(0)()
-
-    closure: Any = kwargs.get("closure") or next(filter(callable, args[1:]), None)
-
-    def closure_then_prepare() -> Any:
-        loss = closure()
-        prepare()
-        return loss
-
-    if closure is None:
-        prepare()
-    elif "closure" in kwargs:
-        step["closure"] = closure_then_prepare
-    else:
-        args = tuple(closure_then_prepare if arg is closure else arg for arg in args)
-    return args, step
+def _weakly(method: Callable[[], None]) -> Callable[[], Any]:
+    "Return a function that calls a bound method while its object exists."
+    reference = weakref.WeakMethod(method)
+    return lambda: (alive := reference()) and alive()
 
 
-def _after_step(optimizer: Optimizer, args: tuple, kwargs: dict) -> None:
-    "Have models send their new weights."
-    if not (monitors := _monitors_of(optimizer)):
-        return
-    step = kwargs if isinstance(kwargs, _Step) else _Step(optimizer, kwargs)  # another hook has replaced them
-    step.end()
-    for monitor in monitors:
-        if not step.is_torchs:
-            monitor.correct(optimizer, after_step=True)
-        if step.is_outermost:
-            monitor.end_step(optimizer)
-
-# %% ../../nbs/distributed/loop_monitor.ipynb #a4f6089e
 class LoopMonitor:
-    "Tells the engine of a `GossipDataParallel` what the training loop does."
+    "Calls the engine of a `GossipDataParallel` at the right points of the training loop."
 
     def __init__(self, model: Any) -> None:
         self.model: Any = weakref.proxy(model)  # which owns this monitor
         self._engine: GossipEngine = model.engine
         self._workers, self._buckets = self._engine.workers, self._engine.buckets
-        self.is_averaged = False  # True inside `with model.averaged()`
         self.optimizers, self.loaded = OptimizerBuckets(self._engine), LoadedWeights(self._engine)
-        self._evaluated = 0  # backward passes before the latest evaluation
-        self._without_gradients = 0  # likewise, before the latest forward pass under no_grad
-        self._is_within_step = False  # between a forward pass and its update
-        self.exchanged_for = 0  # steps of optimizers
-        self._stepped: list[list[GossipBucket]] = []  # by one optimizer or several in turn, after the last forward pass
-        self._late: list[GossipBucket] = []  # to be sent when the next forward pass begins
-        self._is_new_turn = self._is_corrected = self._has_notified = False
-        self.latest_inputs = LatestInputs(model.module, self._workers.size)
         self.buffers = Buffers(model.module, self._workers, model.broadcast_buffers)
-        share_weights, check_start, called_directly = (
-            partial(_call, WeakMethod(method))
-            for method in (self._share_weights, self._check_start, self._called_directly)
-        )
-        trained = set(map(id, trained_parameters(model.module)))
-        layers = [m for m in model.module.modules() if not trained.isdisjoint(map(id, m.parameters()))]
-        self._direct_call = NextCall(layers if self._workers.size > 1 else (), called_directly)
-        weakref.finalize(model, self._direct_call.stop)
         settings = model.correct_noise, self._engine.options.compression
-        self.gradients = GradientSharing(self._workers, *settings, self.buffers, share_weights, check_start)
-        _watch_loops()
-        model.module.register_load_state_dict_post_hook(_weights_loaded)
-        number = next(_numbers)
-        _monitors[number] = self
-        weakref.finalize(model, _monitors.pop, number, None)
-        self._idle_steps = 0  # of the others, while this worker has no batch
+        callbacks = _weakly(self._share_weights), _weakly(self._check_start)
+        self.gradients = GradientSharing(self._workers, *settings, self.buffers, *callbacks)
+        self.correction = NoiseCorrection(self._engine, self.gradients)
+        self.evaluation = Evaluation(model, self.buffers, self.gradients, self.loaded, _weakly(self._called_directly))
+        self.exchanged_for = 0  # optimizer steps so far
+        self._stepped: list[list[GossipBucket]] = []  # the buckets of each optimizer step since the last forward pass
+        self._late: list[GossipBucket] = []  # to be sent when the next forward pass begins
+        self._is_new_turn = self._has_notified = False
+        register_monitor(self, model)
+        self._idle_steps = 0  # the other ranks' steps while this one has no batch
         self._lookout: Lookout | None = None  # until it is started
         workers = self._workers
         self._uses_nccl = workers.size > 1 and backend_for(workers.device, workers.process_group) == "nccl"
-        if self._uses_nccl:  # which raises nothing
+        if self._uses_nccl:  # NCCL raises no error for a silent peer
             store = PrefixStore("lookout", workers.store)
             self._lookout = Lookout(workers.world, store, workers.timeout, self._progress)
             Finalize(model, self._lookout.stop, exitpriority=-1)  # after the last messages
@@ -204,23 +138,23 @@ class LoopMonitor:
         self.loaded.check_start(self.buffers.are_shared)
 
     def _progress(self) -> int:
-        "A number that is smaller on a worker for whose message another waits."
+        "Return a count that is lower on a rank for whose message another waits."
         return self.gradients.passes + self._idle_steps + sum(b.steps + b.rounds for b in self._buckets)
 
     def check_step(self, optimizer: Optimizer) -> None:
-        "See whether gossip fits an optimizer and its gradients, before its step."
+        "Check whether gossip supports an optimizer and its gradients, before its step."
         self.gradients.begin_step(optimizer)
 
     def begin_step(self, optimizer: Optimizer) -> None:
-        "Mix in what has arrived, before an optimizer steps."
-        if self.is_averaged:
+        "Mix pending messages, before an optimizer step."
+        if self.evaluation.is_averaged:
             raise UserError("an optimizer steps inside `with model.averaged()`; move the step out of that block.")
         if self._workers.machine and not self.model.require_backward_grad_sync:
             raise UserError(
                 "an optimizer steps inside `no_sync()`, but the workers of a machine take the same steps; "
                 "move the step out of that block, or set between='workers'."
             )
-        self._is_corrected = False
+        self.correction.is_applied = False
         if self.gradients.are_averaged:
             return
         with self._workers.communication():
@@ -237,11 +171,11 @@ class LoopMonitor:
             self._engine.before_update(buckets, self.model.require_backward_grad_sync)
 
     def end_step(self, optimizer: Optimizer) -> None:
-        "Send the new weights, after an optimizer has stepped them."
+        "Send the updated weights, after an optimizer step."
         self.gradients.cycle.step()
         self.exchanged_for += 1
-        self._is_within_step = False
-        self._watch_module()
+        self.evaluation.is_within_step = False
+        self.evaluation.watch_module()
         if self.model.require_backward_grad_sync and not self.gradients.are_averaged:
             with self._workers.communication():
                 buckets = self.optimizers.buckets_of(optimizer)
@@ -250,14 +184,14 @@ class LoopMonitor:
                 self._send(buckets)
 
     def _notify_join(self, is_early: bool = False) -> None:
-        "Tell workers without batches of a step, once."
+        "Notify ranks that have run out of batches of this step, once."
         if not self._has_notified:
             Join.notify_join_context(self.model)
         self._has_notified = is_early
 
     def _exchange_without_update(self) -> None:
-        "Do what the others do in a step that this worker has left out."
-        if self.is_averaged:
+        "Take part in the exchanges of a step that this rank has skipped."
+        if self.evaluation.is_averaged:
             return
         with self._workers.communication():
             self.send_late()
@@ -268,7 +202,7 @@ class LoopMonitor:
                     self._engine.after_update(buckets)
 
     def _send(self, buckets: list[GossipBucket]) -> None:
-        "Start the exchange of the buckets whose phase has come, at once or when the loop has changed their weights."
+        "Send the buckets that are due, now or after the loop has edited their weights."
         due = [bucket for bucket in buckets if self._engine.algorithm.is_due(bucket)]
         for bucket in due:
             if self._uses_nccl:  # all ranks must launch in one order, and only some may have seen a change
@@ -279,7 +213,7 @@ class LoopMonitor:
         self._engine.after_update([bucket for bucket in due if not bucket.is_sent_late])
 
     def send_late(self) -> None:
-        "Start the exchanges that waited for the loop to change weights."
+        "Send the buckets that waited for the loop's edits."
         if self._late:
             for bucket in self._late:
                 bucket.is_sent_late = bucket.is_changed(is_training=True)
@@ -288,14 +222,14 @@ class LoopMonitor:
                 self._engine.after_update(late)
 
     def _finish_rounds(self) -> None:
-        "Run the remaining gossip rounds, which needs all workers. Weights that the loop has set stay until the update."
+        "Run the remaining gossip rounds, on all ranks. Edited weights stay unchanged until the next update."
         if unfinished := [bucket for bucket in self._buckets if bucket.rounds_left]:
             may_mix = self.allows_mixing()
             with self._workers.communication(), _deferred([b for b in unfinished if b.is_sent_late or not may_mix]):
                 self._engine.finish_rounds(unfinished)
 
     def meet(self, call: str) -> None:
-        "Wait for the others at a call. Who has left out the latest steps exchanges as often as they did."
+        "Wait for all ranks at a call. A rank that has skipped steps catches up on their exchanges."
         self.send_late()
         everyone = self._workers.meet(call, [bucket.steps for bucket in self._buckets], self._finish_rounds)
         most = [max(steps) for steps in zip(*everyone)]
@@ -308,7 +242,7 @@ class LoopMonitor:
 
     def before_forward(self) -> None:
         "Catch up with the peers, and prepare for a backward pass or an evaluation."
-        self._direct_call.stop()
+        self.evaluation.direct_call.stop()
         if self._lookout and self.gradients.passes:  # a copy of the model that is not trained needs none
             self._lookout.start()
             self._lookout = None
@@ -316,8 +250,8 @@ class LoopMonitor:
         if not torch.is_grad_enabled():
             if not self._workers.machine:
                 self.model.finish_pending()
-            return self._begin_evaluation(self.model.training)
-        is_synced, self._is_within_step = self.model.require_backward_grad_sync, True
+            return self.evaluation.begin(self.model.training)
+        is_synced, self.evaluation.is_within_step = self.model.require_backward_grad_sync, True
         if self._workers.size > 1:
             self.gradients.may_end_early = self.model._join_config.enable
             if self.gradients.are_averaged and is_synced:
@@ -336,108 +270,33 @@ class LoopMonitor:
             self._finish_rounds()
 
     def allows_mixing(self) -> bool:
-        "Tell whether pending messages belong to the present weights; look first whether the loop has changed those."
-        if self.loaded.was_replaced or self.is_averaged:
+        "Return whether pending messages may be mixed now. Checks for edits first."
+        if self.loaded.was_replaced or self.evaluation.is_averaged:
             return False
         self.note_changes(torch.is_grad_enabled())
         return True
 
     def after_forward(self, args: Any, kwargs: Any) -> None:
-        "Tell what the model has done to its buffers from what the loop will do."
+        "Record the model's own changes to its buffers, and the inputs for BatchNorm."
         self.buffers.note()
         if torch.is_grad_enabled():
-            self.latest_inputs.keep(args, kwargs)
+            self.evaluation.latest_inputs.keep(args, kwargs)
 
     def note_changes(self, is_training: bool) -> None:
-        "Look whether the loop has changed weights after the optimizer's step."
+        "Check whether the loop has edited weights since the optimizer step."
         for bucket in self._buckets:
             if bucket.pending and not bucket.is_sent_late:
                 bucket.is_sent_late = bucket.is_changed(is_training)
 
-    def _watch_module(self) -> None:
-        "Be told if the module is called without its wrapper, until the next forward pass."
-        if not (self.gradients.are_averaged or self._is_within_step):
-            self._direct_call.start()
-
     def _called_directly(self) -> None:
-        "Take a call of the module, or of a part of it, for one of the wrapper if it begins an evaluation."
+        "Handle a call of the module, or of a submodule, that bypasses the wrapper."
         if torch.is_grad_enabled():
             self._is_new_turn = True
         elif self._workers.are_connected:
-            self._begin_evaluation(self.model.module.training, max(self.gradients.cycle.counts, default=1))
-
-    def _begin_evaluation(
-        self,
-        is_training: bool,  # the mode of what is called
-        every: int = 1,  # backward passes between two calls that are part of the training
-    ) -> None:
-        "Have all workers evaluate their mean, if all evaluate now, as they did the time before."
-        now, before = self.gradients.passes, self._evaluated
-        is_part_of_training = self._is_within_step or (is_training and now - self._without_gradients <= every)
-        self._without_gradients = now
-        if is_part_of_training:  # such as a teacher's pass
-            return
-        steps_since_average = now - before  # counted in backward passes
-        if steps_since_average <= 3 or self.gradients.are_averaged or self.is_averaged or not self._buckets:
-            return
-        is_cheap = sum(len(bucket.flat) for bucket in self._buckets) < _SMALL or steps_since_average >= _SELDOM
-        if not is_cheap:
-            return
-        self._evaluated, are_together = now, False
-        with suppress(DistError):  # the store has ended with rank 0, and this worker evaluates alone
-            self.buffers.exchange(now)
-            are_together = self._workers.all_ranks_reached(
-                "evaluate", now, before, self.gradients.time_to_meet, self.loaded.was_replaced
-            )
-        if are_together:
-            self.buffers.exchange(now, is_due=True)
-            self._take_mean()
-
-    @contextmanager
-    def unwatched(self) -> Generator[None]:
-        "Meanwhile, take neither calls of the module nor changes of its buffers for the loop's."
-        self._direct_call.stop()
-        self.buffers.exchange(self.gradients.passes)
-        try:
-            yield
-        finally:
-            self.buffers.note()
-            self._watch_module()
-
-    def _take_mean(self) -> None:
-        "Replace the weights by their mean for good, unless all workers have just loaded the same."
-        weights = trained_parameters(self.model.module)
-        with self._workers.communication():
-            if self.loaded.was_replaced and self._workers.have_same(weights):
-                return
-            self._engine.end_overlap()
-            if not self._workers.machine:
-                self.model.finish_pending()
-            is_edited = any(
-                b.stream and (b.is_sent_late or self.loaded.was_replaced) for b in self._buckets
-            )  # by the loop
-            keeps_weights = self._engine.mixing_keeps_mean or is_edited
-            (self._mix_and_keep if keeps_weights else self._engine.mix_all)(self._buckets)
-            self._workers.average([*weights, *self.buffers.to_average])
-            self.latest_inputs.measure(self._workers.average)
-            self.buffers.note()
-            for bucket in self._buckets:
-                bucket.read_weights()
-                if not bucket.is_sent_late:
-                    bucket.note_weights()
-
-    def _mix_and_keep(self, buckets: list[GossipBucket]) -> None:
-        "Bring compressions up to date with the messages that are pending, and leave the weights as they are."
-        for bucket in buckets:
-            if bucket.pending:
-                bucket.read_weights()
-                own = bucket.flat.clone()
-                self._engine.algorithm.mix(bucket)
-                bucket.flat.copy_(own)
-                bucket.write_weights()
+            self.evaluation.begin(self.model.module.training, max(self.gradients.cycle.counts, default=1))
 
     def _share_weights(self) -> None:
-        "Give all workers the same weights and the same state of optimizers, and forget what they have exchanged."
+        "For the fallback: equalize weights and optimizer states, and drop the buckets."
         for bucket in self._buckets:
             bucket.wait()
             bucket.pending = None
@@ -450,102 +309,28 @@ class LoopMonitor:
         self._has_notified = False
 
     def state_dict(self) -> dict[str, Any]:
-        "What decides when and how workers average: the latest evaluation, the latest step, and BatchNorm's inputs."
-        return {
-            "evaluated": self._evaluated,
-            "without_gradients": self._without_gradients,
-            "stepped": [[bucket.names[0] for bucket in buckets] for buckets in self._stepped],
-            "norms": self.latest_inputs.state_dict(),
-        }
+        "Return the state of the evaluations, and the buckets of the latest step."
+        return self.evaluation.state_dict() | {"stepped": [[b.names[0] for b in buckets] for buckets in self._stepped]}
 
-    def load_state_dict(
-        self,
-        state: dict[str, Any] | None,  # by `state_dict`; None: saved by a release that had none
-    ) -> None:
-        "Resume, once the buckets are there. All workers call it together."
+    def load_state_dict(self, state: dict[str, Any] | None) -> None:
+        "Restore a state, after the buckets. Early releases saved none. All workers must call it."
         if state:
-            self._evaluated, self._without_gradients = state["evaluated"], state["without_gradients"]
             self._stepped = [[b for b in self._buckets if b.names[0] in names] for names in state["stepped"]]
-            self.latest_inputs.load_state_dict(state["norms"], self._workers.device)
-        self._workers.restart("evaluate", self._evaluated)
+        self.evaluation.load_state_dict(state)
         self._workers.meet("load_gossip_state_dict()")
         self.loaded.note_state()
-        self._watch_module()
+        self.evaluation.watch_module()
 
-    def _observe(self, loss_scale: Tensor | None = None) -> None:
-        "Have new gradients looked at, once."
-        if self.gradients.are_new:
-            self._engine.observe_noise(loss_scale)
-            self.gradients.are_new = False
-            if self._workers.rank == 0:
-                _tell_of_correction(self._workers.models)
-
-    @property
-    def _has_noise(self) -> bool:
-        return self._engine.corrects_noise and not self.gradients.are_averaged
-
-    def kept_length(self, weights: list[Tensor]) -> Tensor | float:
-        "The share of these weights' gradient's length that the workers' mean keeps; 1 if they are of another model."
-        ids = {id(p) for p in self._engine.weights} if self._has_noise else ()
-        if not any(id(p) in ids for p in weights):
-            return 1.0
-        self._observe()
-        return self._engine.noise.kept.sqrt()
-
-    def note_clipping(self) -> None:
-        "Take what `clip_grad_norm_` did to gradients for harmless."
-        self.gradients.note_gradients()
-
-    def correct(self, optimizer: Optimizer, after_step: bool) -> None:
-        "Have the noise taken out of an optimizer's second moment, once a step, where that is known to fit."
-        suits = self._has_noise and remembers_squares(optimizer) and self.gradients.suit(optimizer)
-        if suits and not (self._is_corrected or shares_moment(optimizer)):
-            self._observe(None if after_step else getattr(optimizer, "grad_scale", None))  # a fused one unscales itself
-            self._is_corrected = self._engine.remove_noise(optimizer, after_step)
-
-# %% ../../nbs/distributed/loop_monitor.ipynb #ebebfd46
-def _scaler_step(step: Callable, scaler: Any, optimizer: Optimizer, *args: Any, **kwargs: Any) -> float | None:
-    "Exchange also if a GradScaler leaves the step out."
-    before = [(monitor, monitor.exchanged_for) for monitor in _monitors_of(optimizer)]
-    result = step(scaler, optimizer, *args, **kwargs)
-    for monitor, steps in before:
-        if monitor.exchanged_for == steps:
-            monitor.check_step(optimizer)
-            monitor.begin_step(optimizer)
-            monitor.end_step(optimizer)
-    return result
-
-
-def _clip_as_mean(
-    clip: Callable, parameters: Any, max_norm: float, total_norm: Tensor, foreach: bool | None = None
-) -> None:
-    weights = [parameters] if isinstance(parameters, Tensor) else list(parameters)
-    for _, monitor in sorted(_monitors.items()):
-        total_norm = total_norm * monitor.kept_length(weights)
-    clip(weights, max_norm, total_norm, foreach)
-    for monitor in _monitors.values():
-        monitor.note_clipping()
-
-
-@cache
-def _watch_loops() -> None:
-    "Have all optimizers of the process tell of their steps, from now on."
-    register_optimizer_step_pre_hook(torch.compiler.disable(_before_step))  # the step itself may be compiled
-    register_optimizer_step_post_hook(torch.compiler.disable(_after_step))
-    wrap_scaler_step(_scaler_step)
-    wrap_clipping(_clip_as_mean)
-    watch_scalers()
-
-# %% ../../nbs/distributed/loop_monitor.ipynb #e77e2cf5
+# %% ../../nbs/distributed/loop_monitor.ipynb #916ae14d
 class WithoutBatches(JoinHook):
-    "A worker without batches goes on exchanging its weights: those of one optimizer, or of several in turn."
+    "Lets a rank that has run out of batches keep exchanging its weights."
 
     def __init__(self, monitor: LoopMonitor) -> None:
         self.monitor = monitor
         self._turns = itertools.count()
 
     def main_hook(self) -> None:
-        "What a step of the other workers asks for."
+        "Take part in one step of the other ranks."
         monitor, model = self.monitor, self.monitor.model
         monitor.gradients.end_early()
         monitor._idle_steps += 1
@@ -566,10 +351,13 @@ class WithoutBatches(JoinHook):
             model.engine.after_update(buckets)
 
     def post_hook(self, is_last_joiner: bool) -> None:
-        "Count on from the same backward pass. Where gradients are averaged, take the weights of who ended last."
+        "Align the counts of backward passes. After a fallback, take the weights of a rank that finished last."
         model, gradients = self.monitor.model, self.monitor.gradients
         with model.engine.workers.communication():
             are_last, passes = zip(*model.engine.workers.meet("join()", [is_last_joiner, gradients.passes]))
             gradients.passes, self.monitor._idle_steps = max(passes), 0
             if gradients.are_averaged:
                 model.engine.workers.synchronize(trained_parameters(model.module), are_last.index(True))
+
+# %% ../../nbs/distributed/loop_monitor.ipynb #4f07ec66
+_weights_loaded = weights_loaded  # modules that earlier releases pickled refer to their hook by this name

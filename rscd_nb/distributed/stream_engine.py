@@ -38,11 +38,11 @@ class Stream:
         return self.in_flight[0].pending if self.in_flight else None
 
     def exchanges(self) -> list[Pending | None]:
-        "All that is in flight."
+        "Return all exchanges in flight."
         return [*(fragment.pending for fragment in self.in_flight), self.pacer.report if self.pacer else None]
 
     def state_dict(self) -> dict[str, Any]:
-        "Its state, once its exchanges have been waited for."
+        "Return the state. Wait for the exchanges first."
         return {
             "pacer": self.pacer and self.pacer.state_dict(),
             "position": list(self.position),
@@ -58,8 +58,8 @@ class Stream:
             self.pacer.load_state_dict(state["pacer"], step)
 
 # %% ../../nbs/distributed/stream_engine.ipynb #baa2808e
-class _StreamReplica(GossipEngine):
-    "A replica whose buckets have streams."
+class StreamEngine(GossipEngine):
+    "Sends a fragment in every step, and mixes it `overlap` steps later."
 
     mixing_keeps_mean = False
     noise_budget = 2**14
@@ -85,7 +85,7 @@ class _StreamReplica(GossipEngine):
 
     @property
     def load(self) -> int:
-        "Weights that a replica sends in an interval, at most."
+        "The most weights that a replica sends per interval."
         peers = max(len(group) for groups in self.topology.rounds for group in groups) - 1
         return peers * sum(len(bucket.flat) for bucket in self.buckets)
 
@@ -101,10 +101,6 @@ class _StreamReplica(GossipEngine):
     def schedules(self) -> list[dict[str, Any]]:
         pacers = [bucket.stream.pacer for bucket in self.buckets if bucket.stream.pacer]
         return sorted((entry for pacer in pacers for entry in pacer.history), key=lambda entry: entry["step"])
-
-# %% ../../nbs/distributed/stream_engine.ipynb #89b698c8
-class StreamEngine(_StreamReplica):
-    "Sends a fragment in every step, and mixes it `overlap` steps later."
 
     def is_due(self, bucket: GossipBucket) -> bool:
         return self.workers.models > 1
@@ -148,7 +144,9 @@ class StreamEngine(_StreamReplica):
         self, bucket: GossipBucket, group: tuple[int, ...], parts: list[tuple[slice, int]], schedule: Schedule
     ) -> None:
         stream, start, stop = bucket.stream, parts[0][0].start, parts[-1][0].stop
-        while any(start < old.span.stop and old.span.start < stop for old in stream.in_flight):  # of another schedule
+        while any(
+            start < old.span.stop and old.span.start < stop for old in stream.in_flight
+        ):  # sent under another schedule
             self._mix_oldest(bucket)
             bucket.note_weights()
         tensors = bucket.flat, bucket.wire_state[group][0], bucket.memory["error"]
@@ -184,7 +182,7 @@ class StreamEngine(_StreamReplica):
         for bucket in filter(_has_due, buckets):
             with self.workers.communication():
                 self.algorithm.mix(bucket)
-                bucket.note_weights()  # other fragments stay in flight, and this change is not the loop's
+                bucket.note_weights()  # so that this change does not count as an edit
 
     def end_overlap(self) -> None:
         for bucket in self.buckets:
