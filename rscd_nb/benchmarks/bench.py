@@ -17,15 +17,15 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from importlib import import_module
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
 from ..config import TrainConfig
 from ..core import Stopped, UserError, cores, expand, nearest, read_jsonl, write_atomic
 from ..methods import display_names, in_words, settings_line, settings_of, strategy_key
+from ..released import moved_names
 
 # %% ../../nbs/benchmarks/60_bench.ipynb #030df6b8
 METHODS: dict[str, dict] = {
@@ -76,9 +76,6 @@ MORE_METHODS: dict[str, dict] = {  # that are timed where they are asked for
     },
 }
 
-# %% ../../nbs/benchmarks/60_bench.ipynb #09fc97c1
-AUTO_STEPS = 128  # timed steps of an automatic schedule, after half as many in which it settles
-
 # %% ../../nbs/benchmarks/60_bench.ipynb #cc8c2e7a
 def method_words(
     method: dict,  # one of METHODS, or of a record
@@ -106,14 +103,8 @@ def with_settings(
     return f"{table}\n\n{settings_line(map(method_words, methods.values()))}".rstrip()
 
 # %% ../../nbs/benchmarks/60_bench.ipynb #2bc2c455
-_TIMED = ("random_batch", "InScript", "set_up", "check_methods", "clock", "slowest", "time_steps", "seconds_alone")
-
-
-def __getattr__(name: str) -> Any:
-    "Functions of `steps`, which were here first: they need torch, and reports, which read benches, do without."
-    if name in _TIMED:
-        return getattr(import_module("rscd_nb.benchmarks.steps"), name)
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+_TIMED = ["AUTO_STEPS", "random_batch", "InScript", "set_up", "check_methods", "clock", "slowest", "time_steps", "seconds_alone"]
+__getattr__ = moved_names(__name__, "rscd_nb.benchmarks.steps", _TIMED)  # on first use, because they need torch
 
 # %% ../../nbs/benchmarks/60_bench.ipynb #24b893e7
 def interleaved(

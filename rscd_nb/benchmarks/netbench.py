@@ -17,7 +17,7 @@ import pandas as pd
 import typer
 
 from rscd_nb.benchmarks.bench import (
-    AUTO_STEPS, METHODS, MORE_METHODS, Batch, Crop, Journal, Model, Out, Workers, announce, bench_names, chosen, circumstances, going_on, interleaved, method_words, save_bench, with_settings,
+    METHODS, MORE_METHODS, Batch, Crop, Journal, Model, Out, Workers, announce, bench_names, chosen, circumstances, going_on, interleaved, method_words, save_bench, with_settings,
 )  # fmt: skip
 from ..core import UserError, check_folder, cores, parse_rate, parse_seconds, rate_name, read_jsonl
 from ..methods import colour_of_label
@@ -204,7 +204,7 @@ def expected_seconds(
     sleep: float = 0.0,  # seconds of a step, in place of computing
 ) -> float:  # seconds; raises UserError, as `bench_network`
     "About how long `bench_network` takes: computing, timed here, and the bytes on the cable."
-    from rscd_nb.benchmarks.steps import check_methods, seconds_alone
+    from rscd_nb.benchmarks.steps import AUTO_STEPS, check_methods, seconds_alone
 
     base = _base(model, crop, batch * workers, _per_machine(workers, machines), width)
     methods = {"compute only": METHODS["compute only"]} | methods

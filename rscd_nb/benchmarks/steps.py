@@ -23,7 +23,6 @@ from ..algorithms.allreduce import BUCKET_MB
 from ..algorithms.registry import make_parallel
 from ..algorithms.simulate import Alone
 from ..algorithms.strategy import Parallel
-from .bench import AUTO_STEPS
 from .sleeping import SleepingModel
 from ..config import TrainConfig
 from ..core import UserError, cores
@@ -191,6 +190,9 @@ def slowest(
     return took.item()
 
 # %% ../../nbs/benchmarks/steps.ipynb #97d10a8d
+AUTO_STEPS = 128  # timed steps of an automatic schedule, after half as many in which it settles
+
+# %% ../../nbs/benchmarks/steps.ipynb #292bf526
 def time_steps(
     parallel: Parallel,  # a method around a new model, as `set_up` gives
     images: Tensor,  # of this worker, (B, 3, H, W)
