@@ -156,6 +156,7 @@ website:
       - section: Training strategies
         contents:
           - algorithms/strategy.ipynb
+          - algorithms/gradients.ipynb
           - algorithms/allreduce.ipynb
           - algorithms/decentdp.ipynb
           - algorithms/gossip.ipynb

@@ -1,7 +1,8 @@
-"""The training chapter's `train_step` takes the step itself, for real and for simulated workers."""
+"""Edits of the training and engine chapters reach configured runs, with real and with simulated workers."""
 
 import inspect
 import unittest
+from contextlib import ExitStack, closing
 from unittest.mock import Mock, patch
 
 import torch
@@ -12,7 +13,10 @@ from rscd_nb.algorithms.gossip import Gossip
 from rscd_nb.algorithms.registry import STRATEGIES
 from rscd_nb.algorithms.simulate import make_workers
 from rscd_nb.config import TrainConfig
+from rscd_nb.core import UserError
+from rscd_nb.distributed import engine
 from rscd_nb.distributed.process_group import World, process_group
+from rscd_nb.jobs.launch import run_workers
 from rscd_nb.training.train import train_step
 
 SETTINGS = [
@@ -41,6 +45,27 @@ def batch() -> tuple[torch.Tensor, torch.Tensor]:
 def loss_of_step(parallel, step=train_step) -> float:
     step(parallel, *batch(), log := Mock())
     return log.step.call_args.args[0].item()
+
+
+def edited(line: str):
+    """`train_step` with a line before `worker.finish()`."""
+    source = inspect.getsource(train_step).replace("worker.finish()", f"{line}; worker.finish()")
+    exec(source, names := dict(train_step.__globals__))
+    return names["train_step"]
+
+
+def trained(world: World, settings: dict, line: str = "pass") -> torch.Tensor:
+    """How far four steps of SGD move the replicas of this process, one row each. The model fills two buckets."""
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Flatten(), nn.Linear(192, 1400), nn.Tanh(), nn.Linear(1400, 200))
+    cfg = TrainConfig(crop=8, optimizer="sgd", lr=0.1, weight_decay=0, warmup_epochs=0, sync_epochs=0, **settings)
+    images, labels = (t.chunk(world.size)[world.rank] for t in batch())
+    with closing(make_workers(model, cfg, 10, world)) as parallel:
+        before, step = weights(parallel), edited(line)
+        for _ in range(4):
+            step(parallel, images, labels, Mock())
+        parallel.finish_pending()
+        return (weights(parallel) - before).detach()
 
 
 class TrainStep(unittest.TestCase):
@@ -79,15 +104,37 @@ class TrainStep(unittest.TestCase):
                 self.assertTrue(torch.equal(weights(first), weights(second)))
 
     def test_an_edit_reaches_every_update(self):
-        clip = "nn.utils.clip_grad_norm_(worker.parameters, 0.0); worker.finish()"
-        exec(inspect.getsource(train_step).replace("worker.finish()", clip), edited := dict(train_step.__globals__))
+        clipped = edited("nn.utils.clip_grad_norm_(worker.parameters, 0.0)")
         for settings in SETTINGS:
-            for step, stays in ((train_step, False), (edited["train_step"], True)):
+            for step, stays in ((train_step, False), (clipped, True)):
                 with self.subTest(**settings, stays=stays):
                     before = weights(parallel := self.workers(**settings))
                     for _ in range(4):
                         loss_of_step(parallel, step)
                     self.assertEqual(torch.allclose(weights(parallel), before), stays)
+
+    def test_configured_runs_call_the_engine_chapter(self):
+        methods = [
+            "before_update",
+            "after_update",
+            "is_due",
+            "mix",
+            "update",
+            "send",
+            "finish_rounds",
+            "another_round",
+            "arriving",
+        ]
+        methods += ["mix_all", "may_wait", "before_forward", "layer_by_layer"]
+        places = [(engine.GossipEngine, name) for name in methods]
+        places += [(engine, name) for name in ("send_weights", "mix_weights", "move_to_mean")]
+        with ExitStack() as stack:
+            spies = {
+                name: stack.enter_context(patch.object(owner, name, autospec=True, side_effect=getattr(owner, name)))
+                for owner, name in places
+            }
+            trained(self.world, dict(strategy="gossip", simulate=2, order="atc", rounds_per_step=2, bucket_mb=1))
+        self.assertEqual([name for name, spy in spies.items() if not spy.called], [])
 
     def test_overrides_are_called(self):
         calls = []
@@ -108,3 +155,108 @@ class TrainStep(unittest.TestCase):
                 with self.subTest(strategy.__name__, simulate=simulate), patch.dict(STRATEGIES, gossip=strategy):
                     loss_of_step(parallel := self.workers(strategy="gossip", simulate=simulate))
                     self.assertEqual((len(calls), parallel.steps), (per_worker * parallel.workers, 1))
+
+
+CLIP = "nn.utils.clip_grad_norm_(worker.parameters, 0.01)"
+LATE = f"worker.steps > 2 and {CLIP}"
+READ = "[p.grad.norm() for p in worker.model.parameters()]"
+ZEROS = [
+    "[p.grad.data.clamp_(0, 0) for p in worker.model.parameters()]",
+    "[setattr(p, 'grad', torch.zeros_like(p)) for p in worker.parameters]",
+    "worker.model.zero_grad()",
+]
+IN_BACKWARD = [  # these update during the backward pass
+    dict(strategy="decent-dp", bucket_mb=1),
+    dict(strategy="gossip", bucket_mb=1, order="atc"),
+    dict(strategy="gossip", sync_every=2),
+    dict(strategy="diloco", sync_every=2, fragments=2),
+]
+IN_FINISH = [
+    dict(strategy="allreduce"),
+    dict(strategy="allreduce", wire="int4"),
+    dict(strategy="allreduce", precision="fp16"),
+    dict(strategy="allreduce", sync_every=2),
+    dict(strategy="decent-dp"),
+    dict(strategy="gossip", full_sync_steps=2),
+    dict(strategy="gossip", precision="fp16", accumulate=2),
+    dict(strategy="gossip", sync_every=2, overlap=1),
+    dict(strategy="gossip", between="machines", workers_per_node=2),
+]
+WITH_ENGINE = [settings for settings in IN_BACKWARD + IN_FINISH if settings["strategy"] in ("gossip", "diloco")]
+
+
+def zeroing(method: str):
+    """Edit an engine's method: `before_update` ends by zeroing the gradients, `after_update` the parameters."""
+    original = getattr(engine.GossipEngine, method)
+
+    def edit(self, buckets, *args, **kwargs):
+        original(self, buckets, *args, **kwargs)
+        for p in (p for bucket in buckets for p in bucket.params):
+            (p.grad if method == "before_update" else p.data).zero_()
+
+    return patch.object(engine.GossipEngine, method, edit)
+
+
+def edits(simulate: int = 0) -> dict:
+    """Train with each edit, as one of two real workers or as two simulated ones. Returns results by setting."""
+    torch.set_num_threads(1)
+    found = {}
+    with process_group(World.from_env("cpu")) as world:
+
+        def run(settings, line="pass", **more):
+            return trained(world, settings | more | {"simulate": simulate}, line)[0]
+
+        for settings in IN_BACKWARD + IN_FINISH:
+            found[str(settings)] = result = {"clipped": run(settings, CLIP)}
+            if settings["strategy"] != "decent-dp":
+                result["clip_norm"] = run(settings, clip_norm=0.01)
+            if settings in IN_BACKWARD or "precision" in settings:
+                result["same after reading"] = torch.equal(run(settings, READ), run(settings))
+            if settings in IN_BACKWARD:
+                result["moved by zeros"] = max(run(settings, line).norm().item() for line in ZEROS)
+                try:
+                    run(settings, LATE)
+                except UserError as e:
+                    result["late"] = str(e)
+            if settings in WITH_ENGINE:
+                with zeroing("before_update"):
+                    result["moved by before_update"] = run(settings).norm().item()
+                with zeroing("after_update"):
+                    result["moved by after_update"] = run(settings).norm().item()
+    return found
+
+
+class Edits(unittest.TestCase):
+    @classmethod
+    def setUpClass(cls):
+        cls.real, cls.simulated = run_workers(edits, 2)[0], edits(simulate=2)
+
+    def results(self, some: list[dict], key: str) -> list:
+        return [found[str(settings)][key] for settings in some for found in (self.real, self.simulated)]
+
+    def assertClose(self, a: torch.Tensor, b: torch.Tensor):
+        self.assertLess((a - b).norm(), 0.01 * b.norm())
+
+    def test_clipping_takes_effect(self):
+        for settings, real in self.real.items():
+            with self.subTest(settings):
+                self.assertTrue(1e-3 < real["clipped"].norm() < 0.03)  # four steps of 0.1 * 0.01, with momentum
+                if "clip_norm" in real:
+                    self.assertClose(real["clipped"], real["clip_norm"])
+                self.assertClose(real["clipped"], self.simulated[settings]["clipped"])
+
+    def test_other_edits_take_effect(self):
+        self.assertEqual(set(self.results(IN_BACKWARD, "moved by zeros")), {0})
+
+    def test_reading_changes_no_bit(self):
+        in_fp16 = [settings for settings in IN_FINISH if "precision" in settings]
+        self.assertEqual(set(self.results(IN_BACKWARD + in_fp16, "same after reading")), {True})
+
+    def test_an_edit_that_comes_too_late_is_an_error(self):
+        """This also shows that unedited steps update during the backward pass."""
+        for message in self.results(IN_BACKWARD, "late"):
+            self.assertIn("train.clip_norm", message)
+
+    def test_engine_edits_take_effect(self):
+        self.assertEqual(set(self.results(WITH_ENGINE, "moved by before_update")), {0})
+        self.assertGreater(min(self.results(WITH_ENGINE, "moved by after_update")), 20)  # the initial weights' norm

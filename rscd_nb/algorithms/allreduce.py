@@ -37,25 +37,19 @@ FIRST_MB = 1  # of DDP's first, unless a size is given (torch.distributed._DEFAU
 ROUNDED = tuple(name for name, wire in WIRES.items() if issubclass(wire, Quantized))  # wires with error feedback
 
 # %% ../../nbs/algorithms/allreduce.ipynb #91fd1f62
-def rounded_bytes(
-    shapes: list[torch.Size],  # of the parameters
-    bits: int,  # of a code
-) -> int:  # of a message
-    "Size of a step's codes, with a scale of two bytes for each block."
+def rounded_bytes(shapes: list[torch.Size], bits: int) -> int:
+    "The size of parameters of these shapes when quantized, with a two-byte scale for each block."
     return sum(math.ceil(shape.numel() / BLOCK) for shape in shapes) * (BLOCK * bits // 8 + 2)
 
 # %% ../../nbs/algorithms/allreduce.ipynb #a4dfc12e
-def allreduce_bytes(
-    parallel: Parallel,  # has steps, parameters and configuration
-    workers: int,  # that sum
-) -> float:
-    "Bytes sent per worker so far: whole gradients during full synchronisation, then compressed ones, or models."
+def allreduce_bytes(parallel: Parallel, workers: int) -> float:
+    "Bytes sent per worker so far: full gradients during `sync_epochs`, then compressed gradients or parameters."
     cfg, shapes = parallel.cfg, [p.shape for p in parallel.parameters]
     whole = 4 * sum(shape.numel() for shape in shapes)
     full = min(parallel.steps, parallel.sync_steps) if cfg.sync_every > 1 or cfg.wire == "lowrank" else 0
     after = parallel.steps // cfg.sync_every - full // cfg.sync_every
     if cfg.between == "machines":
-        machines = len(parallel.machines) or workers // (cfg.workers_per_node or workers)  # real ones, or simulated
+        machines = len(parallel.machines) or workers // (cfg.workers_per_node or workers)  # real or simulated
         if machines < 2:
             return ring_factor(workers) * parallel.steps * whole
         workers = machines
@@ -68,30 +62,23 @@ def allreduce_bytes(
 
 # %% ../../nbs/algorithms/allreduce.ipynb #f8e2e32d
 def _settle_buckets(parallel: Parallel) -> None:
-    "Two passes over empty images; the gradients are of no use."
-    parallel.model.eval()  # BatchNorm's statistics stay as they are
+    "Run two passes on blank images, after which DDP's bucket order is final."
+    parallel.model.eval()  # keeps BatchNorm's statistics
     for _ in range(2):
         parallel(empty_batch(parallel.cfg, 2, parallel.world.device)).sum().backward()
     parallel.model.train()
 
 # %% ../../nbs/algorithms/allreduce.ipynb #b471ff08
 class RoundedGradients:
-    "A worker's gradients in a quantised wire format, with error feedback."
+    "Quantizes a worker's gradients in one of the `ROUNDED` formats, with error feedback."
 
-    def __init__(
-        self,
-        wire: Wire,  # the format, one of ROUNDED
-    ):
+    def __init__(self, wire: Wire):
         self.wire = wire
-        self.errors: dict[Tensor, Tensor] = {}  # of each parameter, in whole blocks: what rounding has left out so far
+        self.errors: dict[Tensor, Tensor] = {}  # the quantization error of each parameter, padded to whole blocks
 
     @torch.no_grad()
-    def encode(
-        self,
-        params: Sequence[Tensor],  # of the message
-        gradients: list[Tensor],  # theirs
-    ) -> Tensor:
-        "The message: gradients and what earlier messages left out, rounded."
+    def encode(self, params: Sequence[Tensor], gradients: list[Tensor]) -> Tensor:
+        "Add the earlier quantization errors to these parameters' gradients, and quantize the sum."
         for p, g in zip(params, gradients):
             if p not in self.errors:
                 self.errors[p] = torch.zeros(lay_out([p])[1], device=p.device)
@@ -103,12 +90,8 @@ class RoundedGradients:
         return message
 
     @torch.no_grad()
-    def decode(
-        self,
-        messages: list[Tensor],  # of all workers
-        gradients: list[Tensor],  # overwritten by their mean
-    ) -> None:
-        "The mean of the workers' messages."
+    def decode(self, messages: list[Tensor], gradients: list[Tensor]) -> None:
+        "Write the mean of all workers' messages into `gradients`."
         pieces, size = lay_out(gradients)
         total = torch.zeros(size, device=gradients[0].device)
         for message in messages:
@@ -118,35 +101,37 @@ class RoundedGradients:
 
 # %% ../../nbs/algorithms/allreduce.ipynb #0982a2a9
 def _bf16_hook(group: dist.ProcessGroup, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:
-    "torch's, under a name of its own: DDP refuses the other in builds without CUDA, where gloo does the same."
+    "torch's hook under another name. DDP rejects it by name in builds without CUDA, although gloo supports it."
     return bf16_compress_hook(group, bucket)
 
 
+class _PowerSGD:
+    "Saves and loads the state of torch's PowerSGD hook."
+
+    def __init__(self, hook: PowerSGDState, device: torch.device) -> None:
+        self._hook, self._device = hook, device
+        self._memories = {"error": hook.error_dict, "p": hook.p_memory_dict, "q": hook.q_memory_dict}
+
+    def state_dict(self) -> dict:
+        return {"powersgd": {"iter": self._hook.iter} | self._memories}
+
+    def load_state_dict(self, state: dict) -> None:
+        self._hook.iter = state["powersgd"]["iter"]
+        for name, memory in self._memories.items():
+            memory.update({bucket: tensor.to(self._device) for bucket, tensor in state["powersgd"][name].items()})
+
+# %% ../../nbs/algorithms/allreduce.ipynb #23d23bc6
 def _machine_of(cfg: TrainConfig, world: World) -> Machine | None:
-    "This worker's machine, if the gradients are summed inside machines first. All workers call it together."
+    "This worker's machine, if gradients are summed within machines first. All workers must call it."
     if cfg.between != "machines" or world.size == 1:
         return None
     each = cfg.workers_per_node
     sizes = equal_machines(world.size, each) if each else count_workers(gather(whereabouts()))
     return Machine(sizes, world.rank, world.device, cfg.timeout)
 
-
-def _compress(ddp: nn.parallel.DistributedDataParallel, cfg: TrainConfig, sync_steps: int) -> PowerSGDState | None:
-    "Register one of torch's hooks; the state that it keeps."
-    if cfg.wire == "bf16":
-        ddp.register_comm_hook(None, _bf16_hook)
-    if cfg.wire != "lowrank":
-        return None
-    return register_powersgd(ddp, cfg.wire_rank, sync_steps, cfg.seed)  # the passes of `_settle_buckets` count
-
-# %% ../../nbs/algorithms/allreduce.ipynb #23d23bc6
-def _memories(state: PowerSGDState) -> dict[str, dict[int, torch.Tensor]]:
-    "By bucket: remainders, and factors of the step before."
-    return {"error": state.error_dict, "p": state.p_memory_dict, "q": state.q_memory_dict}
-
 # %% ../../nbs/algorithms/allreduce.ipynb #b0d2c7cf
-def _check_combinations(cfg: TrainConfig) -> None:  # raises UserError
-    "Refuse options that All-Reduce does not support together."
+def _check_combinations(cfg: TrainConfig) -> None:
+    "Raise `UserError` for options that All-Reduce does not support together."
     if cfg.sync_every > 1 and cfg.wire != "fp32":
         raise UserError(
             f"train.sync_every {cfg.sync_every} with allreduce averages models in fp32; "
@@ -232,15 +217,17 @@ class AllReduce(Parallel):
         keep_group(self._ddp.process_group)
         self._optim = self.new_optimizer(list(self.model.named_parameters()))
         self._sched = self.new_scheduler(self._optim)
-        self._hook_state: HierarchicalAllReduce | PowerSGDState | None
+        self._hook: HierarchicalAllReduce | _PowerSGD | None = None  # a communication hook's state
         if is_hierarchical:
-            scale = self._gradients.loss_scale
-            self._hook_state = register_hierarchical(self._ddp, self.parameters, cfg.wire, machine, scale=scale)
-        else:
-            self._hook_state = _compress(self._ddp, cfg, self.sync_steps)
+            scale = self.gradient_scale.loss_scale
+            self._hook = register_hierarchical(self._ddp, self.parameters, cfg.wire, machine, scale=scale)
+        elif cfg.wire == "lowrank":
+            self._hook = _PowerSGD(register_powersgd(self._ddp, cfg.wire_rank, self.sync_steps, cfg.seed), world.device)
+        elif cfg.wire == "bf16":
+            self._ddp.register_comm_hook(None, _bf16_hook)
         _settle_buckets(self)
-        if isinstance(self._hook_state, HierarchicalAllReduce):
-            self._hook_state.load_state_dict({})  # without the errors of the two passes
+        if isinstance(self._hook, HierarchicalAllReduce):
+            self._hook.load_state_dict({})  # discards the errors of the two passes
         self._optim.zero_grad()
 
     @property
@@ -259,13 +246,9 @@ class AllReduce(Parallel):
     def bytes_sent(self) -> float:
         return allreduce_bytes(self, self.workers)
 
-    @property
-    def _is_local(self) -> bool:
-        "True if the step under way is one of local SGD."
-        return self.cfg.sync_every > 1 and self.steps >= self.sync_steps
-
     def _forward(self, images: Tensor) -> Tensor:
-        with self._ddp.no_sync() if self._is_local or self._accumulating else nullcontext():
+        is_local = self.cfg.sync_every > 1 and self.steps >= self.sync_steps
+        with self._ddp.no_sync() if is_local or self._accumulating else nullcontext():
             try:
                 return self._ddp(images)
             except RuntimeError as e:
@@ -277,11 +260,12 @@ class AllReduce(Parallel):
                 ) from None
 
     def backward(self, loss: Tensor) -> None:
-        "Where machines take unequal parts of a batch, each worker's gradient counts in proportion to its images."
+        "Run the backward pass, with the gradient weighted by this worker's batch size."
         super().backward(loss if self.weight_in_mean == 1 else loss * self.weight_in_mean)
 
     def finish(self) -> None:
-        if self._gradients.apply():
+        self.gradient_watch.close()
+        if self.gradient_scale.apply():
             self._optim.step()
         self._optim.zero_grad()
         self._sched.step()
@@ -289,22 +273,12 @@ class AllReduce(Parallel):
             average_([in_memory_order(p) for p in self.parameters])
 
     def state_dict(self) -> dict:
-        state = super().state_dict()
-        state |= {"optimizers": [self._optim.state_dict()], "schedulers": [self._sched.state_dict()]}
-        if isinstance(hook := self._hook_state, PowerSGDState):
-            state["powersgd"] = {"iter": hook.iter} | _memories(hook)
-        elif hook:
-            state |= hook.state_dict()
-        return state
+        own = {"optimizers": [self._optim.state_dict()], "schedulers": [self._sched.state_dict()]}
+        return super().state_dict() | own | (self._hook.state_dict() if self._hook else {})
 
     def load_state_dict(self, state: dict) -> None:
         super().load_state_dict(state)
         self._optim.load_state_dict(state["optimizers"][0])
         self._sched.load_state_dict(state["schedulers"][0])
-        if isinstance(hook := self._hook_state, HierarchicalAllReduce):
-            hook.load_state_dict(state)
-        elif hook:
-            saved, here = state["powersgd"], self.world.device
-            hook.iter = saved["iter"]
-            for name, memory in _memories(hook).items():
-                memory.update({bucket: tensor.to(here) for bucket, tensor in saved[name].items()})
+        if self._hook:
+            self._hook.load_state_dict(state)

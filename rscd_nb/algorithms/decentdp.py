@@ -6,8 +6,7 @@
 __all__ = ['messages_a_step', 'DecentDP']
 
 # %% ../../nbs/algorithms/decentdp.ipynb #17f43051
-from functools import partial
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
@@ -28,9 +27,9 @@ if TYPE_CHECKING:
 
 # %% ../../nbs/algorithms/decentdp.ipynb #9a8cd6de
 class _Handle:
-    "An exchange of the library's, waited for once, where the profiler sees it."
+    "An exchange that is waited for only once, inside a profiler range."
 
-    def __init__(self, work: dist.Work | None = None):  # None: an exchange that has been waited for already
+    def __init__(self, work: dist.Work | None = None):  # None: already finished
         self._work = work
 
     def wait(self) -> None:
@@ -41,47 +40,80 @@ class _Handle:
 
 
 class _Handles(list):
-    "The library's list of exchanges; it puts a new one in the place of the old."
+    "Replaces the library's list of exchanges, and wraps each one that is assigned."
 
     def __setitem__(self, bucket: Any, work: Any) -> None:
         super().__setitem__(bucket, work and _Handle(work))
 
 # %% ../../nbs/algorithms/decentdp.ipynb #5f5512b3
-def messages_a_step(
-    topology: Topology,  # of the workers
-    rank: int,  # of this one
-) -> float:  # in sizes of the model
-    "Messages that decent-dp sends in a step: the mean over the topology's period."
+def messages_a_step(topology: Topology, rank: int) -> float:
+    "What a worker sends per step, in multiples of the model's size, averaged over the topology's rounds."
     sizes = [len(topology.peers(rank, t)) for t in range(len(topology.rounds))]
     return sum(map(ring_factor, sizes)) / len(sizes)
 
 # %% ../../nbs/algorithms/decentdp.ipynb #9718870a
-def _state_of(ddp: "DecentralizedDataParallel") -> dict:
-    "State of the library's wrapper that the next step depends on; nothing may be pending."
-    return {
-        "optimizers": [o.state_dict() for o in ddp._optims],
-        "schedulers": [s.state_dict() for s in ddp._lr_schedulers if s],
-        "bucket_order": ddp._traced_param_ids,
-        "topology_step": ddp._step,
-        "pending": ddp._comm_blocks,
-    }
+class _Buckets:
+    "Builds, updates, saves and closes the buckets of decent-dp's wrapper."
+
+    def __init__(self, ddp: "DecentralizedDataParallel") -> None:
+        self._ddp, self.params = ddp, ddp._param_buckets  # empty until `build` or `load_state_dict`
+
+    def build(self) -> None:
+        "Build the buckets and apply the first update, which the library leaves to the second forward pass."
+        ddp, order = self._ddp, self._ddp._traced_param_ids
+        order += sorted(set(range(len(ddp._params))) - set(order))  # parameters without a gradient so far
+        dist.broadcast_object_list(shared := [order], 0)
+        model, ddp._model, ddp._traced_param_ids = ddp._model, nn.Identity().eval(), shared[0]
+        ddp(torch.empty(0))
+        ddp._model = model
+        self._take_over()
+
+    def _take_over(self) -> None:
+        "Remove the library's hooks, and mark its exchanges as finished."
+        while self._ddp._ddp_hooks:
+            self._ddp._ddp_hooks.pop().remove()
+        self._ddp._comm_ops = _Handles(_Handle() for _ in self._ddp._comm_ops)
+
+    def update(self, bucket: int) -> None:
+        "Mix, update and send a bucket."
+        with record_function("step/update"):
+            self._ddp._ddp_fn(self.params[bucket][-1], bucket)
+
+    def _wait(self) -> None:
+        for handle in filter(None, self._ddp._comm_ops):
+            handle.wait()
+
+    def state_dict(self) -> dict:
+        self._wait()
+        return {
+            "optimizers": [o.state_dict() for o in self._ddp._optims],
+            "schedulers": [s.state_dict() for s in self._ddp._lr_schedulers if s],
+            "bucket_order": self._ddp._traced_param_ids,
+            "topology_step": self._ddp._step,
+            "pending": self._ddp._comm_blocks,
+        }
+
+    def load_state_dict(self, state: dict) -> None:
+        ddp = self._ddp
+        ddp._traced_param_ids, ddp._step, ddp._initialized = list(state["bucket_order"]), state["topology_step"], True
+        ddp._initialize_params()
+        for optimizer, saved in zip(ddp._optims, state["optimizers"]):
+            optimizer.load_state_dict(saved)
+        for scheduler, saved in zip(filter(None, ddp._lr_schedulers), state["schedulers"]):
+            scheduler.load_state_dict(saved)
+        for block, saved in zip(ddp._comm_blocks, state["pending"]):
+            block.copy_(saved)
+        self._take_over()
+
+    def close(self) -> None:
+        self._wait()
+        dist.barrier()  # a peer may still be receiving
+        for group in self._ddp._topo._registry.values():  # the library leaves them open
+            dist.destroy_process_group(group)
 
 # %% ../../nbs/algorithms/decentdp.ipynb #100ec020
-def _restore(ddp: "DecentralizedDataParallel", state: dict) -> None:
-    "Build the wrapper's buckets and fill them with a saved state."
-    ddp._traced_param_ids, ddp._step, ddp._initialized = list(state["bucket_order"]), state["topology_step"], True
-    ddp._initialize_params()
-    for optimizer, saved in zip(ddp._optims, state["optimizers"]):
-        optimizer.load_state_dict(saved)
-    for scheduler, saved in zip(filter(None, ddp._lr_schedulers), state["schedulers"]):
-        scheduler.load_state_dict(saved)
-    for block, saved in zip(ddp._comm_blocks, state["pending"]):
-        block.copy_(saved)
-    ddp._comm_ops = _Handles(_Handle() for _ in ddp._comm_ops)
-
-# %% ../../nbs/algorithms/decentdp.ipynb #25150827
 class DecentDP(Parallel):
-    "Gossip with the decent-dp library: mix with a few peers while the next step computes."
+    "Gossip with the decent-dp library, which exchanges parameters while the next step computes."
 
     supported_options = {
         "order": ("awc",),
@@ -94,7 +126,7 @@ class DecentDP(Parallel):
         "wire": ("fp32",),
         "sync_every": (1,),
         "clip_norm": (None,),
-        "precision": ("fp32", "bf16"),  # in fp16 it scales each bucket by itself
+        "precision": ("fp32", "bf16"),  # in fp16, the library scales each bucket separately
         "topology": ("complete", "ring", "one-peer-exp", "alternating-exp-ring"),
     }
     min_workers = 2
@@ -120,9 +152,9 @@ class DecentDP(Parallel):
                 "decent-dp uses the GPU wherever there is one; set CUDA_VISIBLE_DEVICES='' to train on the CPU."
             )
         per_node = cfg.workers_per_node or world.local_size
-        logger.disable("decent_dp")  # debugging lines on rank 0 only
+        logger.disable("decent_dp")  # its debug output
         self.topology = make_topology(cfg.topology, world.size, per_node)
-        for p in self.parameters:  # the library takes no transposed weights
+        for p in self.parameters:  # the library does not support transposed weights
             if not (p.is_contiguous() or p.ndim == 4 and p.is_contiguous(memory_format=torch.channels_last)):
                 p.data = p.data.contiguous()
         with new_groups_wait(message_timeout(cfg.timeout, dist.get_backend())):
@@ -134,89 +166,49 @@ class DecentDP(Parallel):
                 bucket_size_in_mb=cfg.bucket_mb or BUCKET_MB,
                 _local_world_size=per_node,
             )
-        self._update = record_function("step/update")(self._ddp._ddp_fn)
-        self._forward = self._ddp
+        self._forward, self._buckets = self._ddp, _Buckets(self._ddp)
 
     def __call__(self, images: Tensor) -> Tensor:
         self._ddp.set_accumulate_grad(self._accumulating)
         return super().__call__(images)
 
-    @property
-    def lr(self) -> float:
-        return self._ddp.get_lr() if self.steps else self._first_lr
+    def backward(self, loss: Tensor) -> None:
+        if not self._accumulating:
+            self.early_updates.begin_step()
+        super().backward(loss)
+
+    def finish(self) -> None:
+        self.gradient_watch.close()
+        if self.steps == 1:
+            self._buckets.build()
+            return self.early_updates.attach(self._buckets.params, self._buckets.update)
+        for bucket in range(self.early_updates.end_step(), len(self._buckets.params)):
+            self._buckets.update(bucket)
 
     @property
-    def _first_lr(self) -> float:
+    def lr(self) -> float:
+        if self.steps:
+            return self._ddp.get_lr()
         return float(self.new_scheduler(self.new_optimizer([("", torch.zeros(1))])).get_last_lr()[0])
 
     @property
     def bytes_sent(self) -> float:
         return messages_a_step(self.topology, self.world.rank) * self._model_bytes * self.steps
 
-    def finish(self) -> None:
-        if self.steps == 1:
-            return self._start()
-        for bucket in range(self._next, len(self._missing)):  # with weights that got no gradient
-            self._update(None, bucket)
-        self._expect_gradients()
-
-    def _start(self) -> None:
-        "Have the library build its buckets and make update 1 now, not in the second forward pass."
-        order = self._ddp._traced_param_ids
-        order += sorted(set(range(len(self.parameters))) - set(order))  # weights that had no turn yet
-        dist.broadcast_object_list(shared := [order], 0)
-        self._ddp._traced_param_ids = shared[0]
-        self._ddp._model = nn.Identity().eval()
-        self._ddp(torch.empty(0))
-        self._ddp._model = self.model
-        self._ddp._comm_ops = _Handles(_Handle() for _ in self._ddp._comm_ops)
-        self._count_gradients()
-
-    def _count_gradients(self) -> None:
-        "From now on, update a bucket when all of its gradients are there."
-        hooks = self._ddp._ddp_hooks
-        while hooks:
-            hooks.pop().remove()
-        for bucket, params in enumerate(self._ddp._param_buckets):
-            for p in params:
-                hooks.append(p.register_post_accumulate_grad_hook(lambda _, bucket=bucket: self._on_gradient(bucket)))
-        self._expect_gradients()
-
-    def _expect_gradients(self) -> None:
-        self._next, self._missing = 0, [len(params) for params in self._ddp._param_buckets]
-
-    def _on_gradient(self, bucket: int) -> None:
-        if self._accumulating:
-            return
-        self._missing[bucket] -= 1
-        while self._next < len(self._missing) and not self._missing[self._next]:
-            self._update(None, self._next)
-            self._next += 1
-
-    def _wait(self) -> None:
-        "Wait for the pending exchanges; the next step mixes in what arrived, as usual."
-        for handle in cast(_Handles, self._ddp._comm_ops):
-            handle.wait()
-
     def state_dict(self) -> dict:
-        self._wait()
-        return super().state_dict() | _state_of(self._ddp)
+        return super().state_dict() | self._buckets.state_dict()
 
     def load_state_dict(self, state: dict) -> None:
         if left_out := set(range(len(self.parameters))) - set(state["bucket_order"]):
-            name = self._ddp._param_names[min(left_out)]
+            name = [name for name, p in self.model.named_parameters() if p.requires_grad][min(left_out)]
             raise UserError(
                 f"{len(left_out)} weights of train.model {self.cfg.model}, {name} among them, were never trained "
                 "in this run, which an earlier version started; delete its folder to train from scratch."
             )
         super().load_state_dict(state)
-        _restore(self._ddp, state)
-        self._count_gradients()
+        self._buckets.load_state_dict(state)
+        self.early_updates.attach(self._buckets.params, self._buckets.update)
 
     def close(self) -> None:
-        self._wait()
-        for hook in self._ddp._ddp_hooks:  # autograd holds them where Python's garbage collector does not look
-            hook.remove()
-        dist.barrier()  # nobody hangs up on a peer that still listens
-        for group in self._ddp._topo._registry.values():  # the library leaves them open
-            dist.destroy_process_group(group)
+        self.early_updates.close()
+        self._buckets.close()

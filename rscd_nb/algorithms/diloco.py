@@ -17,7 +17,7 @@ from ..distributed.transport import count_machines
 
 # %% ../../nbs/algorithms/diloco.ipynb #3552c754
 class DiLoCo(Gossip):
-    "Local training with an outer optimizer, whole or in fragments."
+    "Local steps on each worker, then an outer optimizer's step on their mean change."
 
     supported_options = {
         "wire": ("fp32", "bf16", *ROUNDED, "topk"),
@@ -30,7 +30,7 @@ class DiLoCo(Gossip):
     }
     may_change = False
     engine_class = DiLoCoEngine
-    num_state_copies = 3  # the shared model, its momentum, what rounding left out
+    num_state_copies = 3  # the shared model, its momentum, and error feedback
 
     @classmethod
     def topology_of(cls, cfg: TrainConfig, world_size: int, workers_per_node: int) -> Topology:
@@ -38,7 +38,7 @@ class DiLoCo(Gossip):
 
     @classmethod
     def check(cls, cfg: TrainConfig, world_size: int, workers_per_node: int) -> None:
-        super(Gossip, cls).check(cfg, world_size, workers_per_node)  # without Gossip's own: no weights are mixed
+        super(Gossip, cls).check(cfg, world_size, workers_per_node)  # skips Gossip's checks, which are about mixing
         if world_size == 1:
             raise UserError(
                 "train.strategy diloco averages over workers, but there is only one; start two or more, or choose "
@@ -61,7 +61,7 @@ class DiLoCo(Gossip):
 
     @classmethod
     def groups_of(cls, topology: Topology, rank: int) -> list[tuple[int, ...]]:
-        return []  # no message builds on an earlier one
+        return []  # compression keeps no state for a group
 
     def _options(self) -> GossipOptions:
         options = super()._options()

@@ -29,10 +29,8 @@ STRATEGIES: dict[str, type[Parallel]] = {
 }
 
 # %% ../../nbs/algorithms/registry.ipynb #e2f61e79
-def find_strategy(
-    name: str,  # one of STRATEGIES, or FILE.py:CLASS
-) -> type[Parallel]:  # raises UserError
-    "A strategy's class."
+def find_strategy(name: str) -> type[Parallel]:
+    "The class for a name in `STRATEGIES`, or for `FILE.py:CLASS`. Raises `UserError` if there is none."
     strategy = find("train.strategy", name, STRATEGIES)
     if not (isinstance(strategy, type) and issubclass(strategy, Parallel)):
         raise UserError(
@@ -43,12 +41,9 @@ def find_strategy(
 
 # %% ../../nbs/algorithms/registry.ipynb #eab97b2f
 def resolve_rounds(
-    cfg: TrainConfig,  # of a run
-    world_size: int,  # workers
-    workers_per_node: int,  # as launched, or as overridden
-    machines: int | None = None,  # their number, if the workers have counted them
-) -> TrainConfig:  # raises UserError
-    "The configuration with a number of gossip rounds. Strategies without rounds keep the word, and refuse it."
+    cfg: TrainConfig, world_size: int, workers_per_node: int, machines: int | None = None
+) -> TrainConfig:
+    "Replace `rounds_per_step='auto'` by a number. Strategies without rounds keep it, and reject it in `check`."
     if cfg.rounds_per_step != "auto":
         return cfg
     strategy = find_strategy(cfg.strategy)
@@ -58,28 +53,19 @@ def resolve_rounds(
         raise UserError("train.rounds_per_step auto needs messages that arrive within the step; set train.order=atc.")
     if cfg.between == "machines":
         world_size, workers_per_node = machines or count_machines(cfg, world_size) or 1, 1
-    rounds = rounds_for(strategy._topology_now(cfg, world_size, workers_per_node))
+    rounds = rounds_for(strategy.usable_topology(cfg, world_size, workers_per_node))
     return cfg.model_copy(update={"rounds_per_step": rounds})
 
 # %% ../../nbs/algorithms/registry.ipynb #beae1add
-def check_strategy(
-    cfg: TrainConfig,  # names the strategy, and what belongs to it
-    world_size: int,  # workers
-    workers_per_node: int,  # as launched, or as overridden
-) -> None:  # raises UserError
-    "Refuse a strategy, wire, topology and number of workers that do not go together."
+def check_strategy(cfg: TrainConfig, world_size: int, workers_per_node: int) -> None:
+    "Raise `UserError` if the strategy, compression, topology and number of workers are incompatible."
     find_wire(cfg.wire)
     find("train.topology", cfg.topology, TOPOLOGIES)
     find_strategy(cfg.strategy).check(resolve_rounds(cfg, world_size, workers_per_node), world_size, workers_per_node)
 
 # %% ../../nbs/algorithms/registry.ipynb #acca8d8b
-def make_parallel(
-    model: nn.Module,  # with initial weights
-    cfg: TrainConfig,  # names the strategy
-    steps_per_epoch: int,  # for the schedule
-    world: World,  # this process among the workers
-) -> Parallel:
-    "The configured strategy around a model; All-Reduce for a worker alone, where the strategy needs two."
+def make_parallel(model: nn.Module, cfg: TrainConfig, steps_per_epoch: int, world: World) -> Parallel:
+    "Wrap a model in the configured strategy, or in All-Reduce if there are fewer than its `min_workers`."
     strategy = find_strategy(cfg.strategy)
     if world.size < strategy.min_workers:
         return AllReduce(model, cfg, steps_per_epoch, world)

@@ -9,7 +9,7 @@ __all__ = ['MOMENTS', 'Simulated', 'SimulatedGossip', 'SimulatedMachines', 'Alon
 # %% ../../nbs/algorithms/simulate.ipynb #8fb1ccca
 import re
 from collections.abc import Generator, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
+from contextlib import closing, contextmanager, nullcontext
 from pathlib import Path
 from typing import cast
 
@@ -32,7 +32,7 @@ from ..models.loss import Criterion
 
 # %% ../../nbs/algorithms/simulate.ipynb #36b897cc
 class _Draws:
-    "Random states of virtual workers; worker `rank` begins with the seed `seed + rank`."
+    "The random states of simulated workers. Worker `rank` starts from the seed `seed + rank`."
 
     def __init__(self, seed: int, workers: int, device: torch.device):
         self._device, self._module = device, torch.get_device_module(device)
@@ -54,42 +54,94 @@ class _Draws:
 
     @contextmanager
     def of(self, rank: int) -> Generator[None]:
-        "Draw a worker's random numbers inside."
+        "Use a worker's random state inside the block."
         self._write(self.states[rank])
         yield
         self.states[rank] = self._read()
 
 # %% ../../nbs/algorithms/simulate.ipynb #c60c46a5
-class Simulated(Parallel):
-    "Virtual workers in this process. Subclasses hold them; `cfg.simulate` is their number."
+@torch.no_grad()
+def _copy(source: Iterable[Tensor], target: Iterable[Tensor]) -> None:
+    for a, b in zip(source, target):
+        b.copy_(a)
 
-    _sharing = 1  # workers whose gradients add up in one replica
+
+class _Sharers:
+    "The buffers and loss functions of workers that share replicas."
+
+    def __init__(self, replica: Parallel, workers: int) -> None:
+        self.criteria: Sequence[Criterion] = [replica.criterion] * workers
+        self.buffers = [[b.clone() for b in replica.model.buffers()] for _ in range(workers)]
+
+    @contextmanager
+    def of(self, rank: int, replica: Parallel) -> Generator[None]:
+        "Lend the replica to a worker inside the block."
+        _copy(self.buffers[rank], replica.model.buffers())
+        replica.use_criteria([self.criteria[rank]])
+        yield
+        _copy(replica.model.buffers(), self.buffers[rank])
+
+    def mean_buffers(self) -> list[Tensor]:
+        return [torch.stack(same).mean(0) if same[0].is_floating_point() else same[0] for same in zip(*self.buffers)]
+
+# %% ../../nbs/algorithms/simulate.ipynb #c023ae6f
+class Simulated(Parallel):
+    "`cfg.simulate` workers in this process. Subclasses create their replicas and communicate between them."
+
+    _shares_replicas = False
+    _summed = 1  # workers whose gradients add up in a replica
 
     def __init__(self, model: nn.Module, cfg: TrainConfig, steps_per_epoch: int, world: World):
         super().__init__(model, cfg, steps_per_epoch, world)
         self.draws = _Draws(cfg.seed, cfg.simulate, world.device)
+        self.virtual = self._new_replicas()
+        self.model, self.parameters = self.virtual[0].model, self.virtual[0].parameters
+        self._sharers = _Sharers(self.virtual[0], cfg.simulate) if self._shares_replicas else None
+        # The loss is also divided by the summed workers, but a gradient must overflow where a real worker's does.
+        for replica in self.virtual if cfg.precision == "fp16" else ():
+            replica.gradient_scale.scale *= self._summed
 
-    @property
-    def workers(self) -> int:
-        return self.cfg.simulate
-
-    def _turn(self, rank: int) -> AbstractContextManager[Parallel]:
-        "A worker's replica, ready for its batch."
+    def _new_replicas(self) -> list[Parallel]:
         raise NotImplementedError
+
+    def _copies(self, strategy: type[Parallel], cfg: TrainConfig, count: int) -> list[Parallel]:
+        "Replicas with copies of the model, connected by an in-memory transport."
+        per_node, mailbox = cfg.workers_per_node or count, {}
+        worlds = [World(i, count, i % per_node, per_node, self.world.device, mailbox=mailbox) for i in range(count)]
+        return [strategy(copy_of(self.model), cfg, self.steps_per_epoch, world) for world in worlds]
+
+    def _defers_updates(self) -> bool:
+        "Whether the coming step's updates wait for the last turn."
+        return True
 
     def _communicate(self) -> Iterator[Parallel]:
-        "End a step after the last turn, yielding each replica that has yet to be updated."
+        "End a step after the last turn. Yields each replica that still has to be updated."
         raise NotImplementedError
+
+    @contextmanager
+    def _turn(self, rank: int) -> Generator[Parallel]:
+        "A worker's replica, ready for its batch."
+        each = self.workers // len(self.virtual)
+        replica, is_last = self.virtual[rank // each], rank % each == each - 1
+        with (
+            self.draws.of(rank),
+            self._sharers.of(rank, replica) if self._sharers else nullcontext(),
+            nullcontext() if is_last and not self._defers_updates() else replica.no_sync(),
+            closing(replica.gradient_watch),
+        ):
+            yield replica
+
+    def _deferred_updates(self) -> Iterator[Parallel]:
+        all_finite = self.cfg.precision != "fp16" or all(r.gradient_scale.norm().isfinite() for r in self.virtual)
+        for replica in self.virtual:
+            with replica.deferred_update(all_finite):
+                yield replica
 
     def local_workers(
         self, images: Tensor, labels: Tensor
     ) -> Iterator[tuple[Parallel, Iterable[tuple[Tensor, Tensor]]]]:
         for rank, (x, y) in enumerate(zip(images.chunk(self.workers), labels.chunk(self.workers))):
-            with (
-                self.draws.of(rank),
-                self._turn(rank) as replica,
-                closing(replica.micro_batches(x, y, self.cfg.accumulate)) as parts,
-            ):
+            with self._turn(rank) as replica, closing(replica.micro_batches(x, y, self.cfg.accumulate)) as parts:
                 yield replica, parts
         self.steps += 1
         for replica in self._communicate():
@@ -97,23 +149,19 @@ class Simulated(Parallel):
 
     def batch_loss(self, losses: Sequence[Tensor]) -> Tensor:
         by_micro_batch = torch.stack(list(losses)).view(self.workers, -1).unbind(1)
-        return (super().batch_loss(by_micro_batch) * self._sharing).mean()
+        return (super().batch_loss(by_micro_batch) * self._summed).mean()
 
     def train_batch(self, images: Tensor, labels: Tensor) -> Tensor:
         losses = []
         for rank, (x, y) in enumerate(zip(images.chunk(self.workers), labels.chunk(self.workers))):
-            with self.draws.of(rank), self._turn(rank) as replica:
-                losses.append(self._train_worker(replica, x, y))
+            with self._turn(rank) as replica, closing(replica.micro_batches(x, y, self.cfg.accumulate)) as parts:
+                if self._sharers:
+                    losses.append(replica.batch_loss([replica.train_micro_batch(*part) for part in parts]))
+                else:
+                    losses.append(replica.train_batch(x, y))
         self.steps += 1
         self.finish()
-        return torch.stack(losses).mean()
-
-    def _train_worker(self, replica: Parallel, images: Tensor, labels: Tensor) -> Tensor:
-        "A worker's part of `train_batch`; its mean loss."
-        if self._sharing == 1 and self.cfg.between == "workers":
-            return replica.train_batch(images, labels)
-        with closing(replica.micro_batches(images, labels, self.cfg.accumulate)) as parts:
-            return replica.batch_loss([replica._micro_step(*part) for part in parts]) * self._sharing
+        return (torch.stack(losses) * self._summed).mean()
 
     @torch.no_grad()
     def finish(self) -> None:
@@ -123,80 +171,62 @@ class Simulated(Parallel):
     @property
     def has_custom_step(self) -> bool:
         train_batch, finish = (getattr(method, "__func__", None) for method in (self.train_batch, self.finish))
-        return train_batch is not Simulated.train_batch or finish is not Simulated.finish
-
-    def state_dict(self) -> dict:
-        return super().state_dict() | {"draws": self.draws.states}
-
-    def load_state_dict(self, state: dict) -> None:
-        super().load_state_dict(state)
-        self.draws.states = [list(draws) for draws in state["draws"]]
-
-# %% ../../nbs/algorithms/simulate.ipynb #c023ae6f
-class _Replicas(Simulated):
-    "A strategy object for each virtual worker, made by `_worker`."
-
-    def __init__(self, model: nn.Module, cfg: TrainConfig, steps_per_epoch: int, world: World):
-        super().__init__(model, cfg, steps_per_epoch, world)
-        number, per_node = self._replicas
-        mailbox = {}
-        worlds = [World(i, number, i % per_node, per_node, world.device, mailbox=mailbox) for i in range(number)]
-        self.virtual = [self._worker(copy_of(self.model), steps_per_epoch, w) for w in worlds]
-        self.model, self.parameters, self._finite = self.virtual[0].model, self.virtual[0].parameters, True
-        for worker in self.virtual:
-            worker._gradients.all_finite = lambda norm: self._finite
-
-    @property
-    def _replicas(self) -> tuple[int, int]:
-        "Their number, and how many are on a node."
-        return self.cfg.simulate, self.cfg.workers_per_node or self.cfg.simulate
-
-    def _worker(self, model: nn.Module, steps_per_epoch: int, world: World) -> Parallel:
-        raise NotImplementedError
+        is_overridden = train_batch is not Simulated.train_batch or finish is not Simulated.finish
+        return is_overridden or any(replica.has_custom_step for replica in self.virtual)
 
     def use_criteria(self, criteria: Sequence[Criterion]) -> None:
-        for worker, criterion in zip(self.virtual, criteria, strict=True):
-            worker.use_criteria([criterion])
+        if self._sharers:
+            self._sharers.criteria = criteria
+        else:
+            for replica, criterion in zip(self.virtual, criteria, strict=True):
+                replica.use_criteria([criterion])
+
+    def end_overlap(self) -> None:
+        for replica in self.virtual:
+            replica.end_overlap()
+
+    def finish_pending(self) -> None:
+        for replica in self.virtual:
+            replica.finish_pending()
+
+    def averaged(self, batches: Iterable[Tensor] = ()) -> nn.Module:
+        means = self._sharers.mean_buffers() if self._sharers else []
+        for model in self.models:
+            _copy(means, model.buffers())
+        return super().averaged(batches)
+
+    def take_statistics(self, model: nn.Module) -> None:
+        super().take_statistics(model)
+        for buffers in self._sharers.buffers if self._sharers else ():
+            _copy(self.model.buffers(), buffers)
 
     @property
-    def has_custom_step(self) -> bool:
-        return super().has_custom_step or any(worker.has_custom_step for worker in self.virtual)
-
-    def _update_all(self) -> Iterator[Parallel]:
-        "Yield every worker for its update, now that all gradients are there."
-        if self.cfg.precision == "fp16":
-            self._finite = all(worker._gradients.norm().isfinite() for worker in self.virtual)
-        for worker in self.virtual:
-            worker.steps += 1
-            yield worker
+    def workers(self) -> int:
+        return self.cfg.simulate
 
     @property
     def models(self) -> list[nn.Module]:
-        return [worker.model for worker in self.virtual]
+        return [replica.model for replica in self.virtual]
 
     @property
     def lr(self) -> float:
         return self.virtual[0].lr
 
     def state_dict(self) -> dict:
-        return super().state_dict() | {"workers": [worker.state_dict() for worker in self.virtual]}
+        own = {"draws": self.draws.states, "workers": [replica.state_dict() for replica in self.virtual]}
+        return super().state_dict() | own | ({"buffers": self._sharers.buffers} if self._sharers else {})
 
     def load_state_dict(self, state: dict) -> None:
         super().load_state_dict(state)
-        for worker, saved in zip(self.virtual, state["workers"]):
-            worker.load_state_dict(saved)
-
-    def end_overlap(self) -> None:
-        for worker in self.virtual:
-            worker.end_overlap()
-
-    def finish_pending(self) -> None:
-        for worker in self.virtual:
-            worker.finish_pending()
+        self.draws.states = [list(draws) for draws in state["draws"]]
+        for replica, saved in zip(self.virtual, state["workers"]):
+            replica.load_state_dict(saved)
+        for buffers, saved in zip(self._sharers.buffers, state["buffers"]) if self._sharers else ():
+            _copy(saved, buffers)
 
     def close(self) -> None:
-        for worker in self.virtual:
-            worker.close()
+        for replica in self.virtual:
+            replica.close()
 
 # %% ../../nbs/algorithms/simulate.ipynb #d83c20f8
 class _DecentRounds(Gossip):
@@ -211,119 +241,56 @@ class _DecentRounds(Gossip):
         return messages_a_step(self.topology, self.world.rank) * self._model_bytes * self.steps
 
 # %% ../../nbs/algorithms/simulate.ipynb #26fd9ee7
-@torch.no_grad()
-def _copy(source: list[Tensor], target: list[Tensor]) -> None:
-    for a, b in zip(source, target):
-        b.copy_(a)
+def _average(workers: list[list[Tensor]]) -> None:
+    "Replace each worker's tensors by their mean over the workers."
+    for tensors in zip(*workers, strict=True):
+        _copy([torch.stack(tensors).mean(0)] * len(tensors), tensors)
 
 # %% ../../nbs/algorithms/simulate.ipynb #b8de30d5
-def _average(
-    workers: list[list[torch.Tensor]],  # of each worker the same tensors; overwritten
-) -> None:
-    "Replace every tensor by its mean over the workers."
-    for tensors in zip(*workers, strict=True):
-        mean = torch.stack(tensors).mean(0)
-        for tensor in tensors:
-            tensor.copy_(mean)
+class SimulatedGossip(Simulated):
+    "Simulated workers that gossip through an in-memory transport."
 
-# %% ../../nbs/algorithms/simulate.ipynb #a913d14a
-class SimulatedGossip(_Replicas):
-    "Virtual workers that mix with their peers; messages stay in memory."
-
-    def _worker(self, model: nn.Module, steps_per_epoch: int, world: World) -> Parallel:
+    def _new_replicas(self) -> list[Parallel]:
         strategy = find_strategy(self.cfg.strategy)
-        return (_DecentRounds if strategy is DecentDP else strategy)(model, self.cfg, steps_per_epoch, world)
+        return self._copies(_DecentRounds if strategy is DecentDP else strategy, self.cfg, self.workers)
 
-    @contextmanager
-    def _turn(self, rank: int) -> Generator[Parallel]:
-        worker = self.virtual[rank]
-        all_first = self.cfg.precision == "fp16" or self.steps < self.cfg.full_sync_steps
-        with worker.no_sync() if all_first else nullcontext():
-            yield worker
+    def _defers_updates(self) -> bool:
+        return self.cfg.precision == "fp16" or self.steps < self.cfg.full_sync_steps
 
     @torch.no_grad()
     def _communicate(self) -> Iterator[Parallel]:
-        together = self.steps <= self.cfg.full_sync_steps
-        if together:
-            _average([worker._gradients.of_all for worker in self.virtual])
-        if together or self.cfg.precision == "fp16":
-            yield from self._update_all()
-        workers = cast(list[Gossip], self.virtual)
-        workers[0].engine.finish_rounds([b for worker in workers for b in worker.buckets], self._another_round)
+        replicas = cast(list[Gossip], self.virtual)
+        if averages_gradients := self.steps <= self.cfg.full_sync_steps:
+            _average([replica.gradient_scale.of_all for replica in replicas])
+        if averages_gradients or self.cfg.precision == "fp16":
+            yield from self._deferred_updates()
 
-    def _another_round(self) -> None:
-        "All workers mix, then all send."
-        self.finish_pending()
-        for worker in self.virtual:
-            cast(Gossip, worker).another_round()
+        def another_round() -> None:
+            self.finish_pending()  # all mix before any sends again
+            for replica in replicas:
+                replica.another_round()
+
+        replicas[0].engine.finish_rounds([bucket for replica in replicas for bucket in replica.buckets], another_round)
 
     @property
     def bytes_sent(self) -> float:
         return self.virtual[0].bytes_sent
 
-# %% ../../nbs/algorithms/simulate.ipynb #90dad997
+# %% ../../nbs/algorithms/simulate.ipynb #a913d14a
 class SimulatedMachines(SimulatedGossip):
-    "Virtual machines that mix with their peers, each with several workers."
+    "Simulated machines that gossip, each with `cfg.workers_per_node` workers."
 
-    def __init__(self, model: nn.Module, cfg: TrainConfig, steps_per_epoch: int, world: World):
-        super().__init__(model, cfg, steps_per_epoch, world)
-        self._criteria, self._sharing = [self.criterion] * cfg.simulate, self._each
-        self._buffers = [[b.clone() for b in self.model.buffers()] for _ in range(cfg.simulate)]  # of each worker
+    _shares_replicas = True
 
-    @property
-    def _each(self) -> int:
-        "Workers of a machine."
-        return cast(int, self.cfg.workers_per_node)
-
-    @property
-    def _replicas(self) -> tuple[int, int]:
-        return self.cfg.simulate // self._each, 1
-
-    def _worker(self, model: nn.Module, steps_per_epoch: int, world: World) -> Parallel:
-        as_one = {"between": "workers", "workers_per_node": 1, "accumulate": self.cfg.accumulate * self._each}
+    def _new_replicas(self) -> list[Parallel]:
+        self._summed = cast(int, self.cfg.workers_per_node)
+        as_one = {"between": "workers", "workers_per_node": 1, "accumulate": self.cfg.accumulate * self._summed}
         cfg = self.cfg.model_copy(update=as_one)
-        machine = find_strategy(cfg.strategy)(model, cfg, steps_per_epoch, world)
-        # The loss is divided by the workers, too, but a gradient is to overflow where a real worker's does.
-        if cfg.precision == "fp16":
-            machine._gradients.scale *= self._each
-        return machine
+        return self._copies(find_strategy(cfg.strategy), cfg, self.workers // self._summed)
 
-    def use_criteria(self, criteria: Sequence[Criterion]) -> None:
-        self._criteria = criteria
-
-    @contextmanager
-    def _turn(self, rank: int) -> Generator[Parallel]:
-        each = self._each
-        machine, is_last = self.virtual[rank // each], rank % each == each - 1
-        all_first = self.cfg.precision == "fp16" or self.steps < self.cfg.full_sync_steps
-        _copy(self._buffers[rank], list(machine.model.buffers()))
-        machine.use_criteria([self._criteria[rank]])
-        with nullcontext() if is_last and not all_first else machine.no_sync():
-            yield machine
-        _copy(list(machine.model.buffers()), self._buffers[rank])
-
-    def take_statistics(self, model: nn.Module) -> None:
-        super().take_statistics(model)
-        for own in self._buffers:
-            _copy(list(self.model.buffers()), own)
-
-    def averaged(self, batches: Iterable[Tensor] = ()) -> nn.Module:
-        means = [torch.stack(same).mean(0) if same[0].is_floating_point() else same[0] for same in zip(*self._buffers)]
-        for machine in self.virtual:
-            _copy(means, list(machine.model.buffers()))
-        return super().averaged(batches)
-
-    def state_dict(self) -> dict:
-        return super().state_dict() | {"buffers": self._buffers}
-
-    def load_state_dict(self, state: dict) -> None:
-        super().load_state_dict(state)
-        for own, saved in zip(self._buffers, state["buffers"]):
-            _copy(saved, own)
-
-# %% ../../nbs/algorithms/simulate.ipynb #e10297e8
+# %% ../../nbs/algorithms/simulate.ipynb #90dad997
 class Alone(Parallel):
-    "A worker that exchanges nothing."
+    "A worker that does not communicate."
 
     def __init__(self, model: nn.Module, cfg: TrainConfig, steps_per_epoch: int, world: World):
         super().__init__(model, cfg, steps_per_epoch, world)
@@ -332,7 +299,8 @@ class Alone(Parallel):
         self._sched = self.new_scheduler(self._optim)
 
     def finish(self) -> None:
-        if self._gradients.apply():
+        self.gradient_watch.close()
+        if self.gradient_scale.apply():
             self._optim.step()
         self._optim.zero_grad()
         self._sched.step()
@@ -349,95 +317,71 @@ class Alone(Parallel):
         self._optim.load_state_dict(state["optimizer"])
         self._sched.load_state_dict(state["scheduler"])
 
-# %% ../../nbs/algorithms/simulate.ipynb #0a9d2e85
-class SimulatedLocalSGD(_Replicas):
-    "Virtual workers that average gradients at first, and models at every `sync_every`-th step from then on."
+# %% ../../nbs/algorithms/simulate.ipynb #317aed85
+class SimulatedLocalSGD(Simulated):
+    "Simulated workers that average gradients during `sync_epochs`, then parameters every `sync_every` steps."
 
-    def _worker(self, model: nn.Module, steps_per_epoch: int, world: World) -> Parallel:
-        return Alone(model, self.cfg, steps_per_epoch, world)
-
-    @contextmanager
-    def _turn(self, rank: int) -> Generator[Parallel]:
-        with self.virtual[rank].no_sync():
-            yield self.virtual[rank]
+    def _new_replicas(self) -> list[Parallel]:
+        return self._copies(Alone, self.cfg, self.workers)
 
     @torch.no_grad()
     def _communicate(self) -> Iterator[Parallel]:
         is_local = self.steps > self.sync_steps
         if not is_local:
-            _average([worker._gradients.of_all for worker in self.virtual])
-        yield from self._update_all()
+            _average([replica.gradient_scale.of_all for replica in self.virtual])
+        yield from self._deferred_updates()
         if is_local and self.steps % self.cfg.sync_every == 0:
-            _average([[p.data for p in worker.parameters] for worker in self.virtual])
+            _average([[p.data for p in replica.parameters] for replica in self.virtual])
 
     @property
     def bytes_sent(self) -> float:
         return allreduce_bytes(self, self.workers)
 
-# %% ../../nbs/algorithms/simulate.ipynb #3ea94761
+# %% ../../nbs/algorithms/simulate.ipynb #e10297e8
 class SimulatedAllReduce(Simulated):
-    "Equal workers that share a replica: their micro-batches are accumulated."
+    "Simulated workers that share one replica and step on their mean gradient."
 
-    def __init__(self, model: nn.Module, cfg: TrainConfig, steps_per_epoch: int, world: World):
-        super().__init__(model, cfg, steps_per_epoch, world)
-        has_machines = cfg.between == "machines"
+    _shares_replicas = True
+
+    def _new_replicas(self) -> list[Parallel]:
+        cfg, has_machines = self.cfg, self.cfg.between == "machines"
         sizes = equal_machines(cfg.simulate, (cfg.workers_per_node or cfg.simulate) if has_machines else 1)
         is_hierarchical = len(sizes) > 1 and (has_machines or cfg.wire in ROUNDED)
         self._hierarchy = SimulatedHierarchy(self.parameters, sizes, cfg.wire) if is_hierarchical else None
         in_bf16 = cfg.wire == "bf16" and not has_machines
-        self._rounds = in_bf16 or is_hierarchical  # each worker's gradient by itself
-        self._sharing = 1 if self._rounds else cfg.simulate
-        change: dict = {"wire": "lowrank" if cfg.wire == "lowrank" else "fp32"}
-        change["accumulate"] = cfg.accumulate * self._sharing
-        self._one = AllReduce(self.model, cfg.model_copy(update=change), steps_per_epoch, world)
-        # The loss is divided by the workers, too, but a gradient is to overflow where a real worker's does.
-        if cfg.precision == "fp16" and not self._rounds:
-            self._one._gradients.scale *= cfg.simulate
-        self._buffers = [[b.clone() for b in self.model.buffers()] for _ in range(cfg.simulate)]  # of each worker
         self._sums = [torch.zeros_like(p, dtype=torch.bfloat16) for p in self.parameters] if in_bf16 else []
-        self.use_criteria([self.criterion] * cfg.simulate)
+        self._summed = 1 if self._defers_updates() else cfg.simulate
+        as_one = {"wire": "lowrank" if cfg.wire == "lowrank" else "fp32", "accumulate": cfg.accumulate * self._summed}
+        return [AllReduce(self.model, cfg.model_copy(update=as_one), self.steps_per_epoch, self.world)]
 
-    def use_criteria(self, criteria: Sequence[Criterion]) -> None:
-        self._criteria = criteria
+    def _defers_updates(self) -> bool:
+        return bool(self._sums or self._hierarchy)
 
     @contextmanager
     def _turn(self, rank: int) -> Generator[Parallel]:
-        _copy(self._buffers[rank], list(self.model.buffers()))
-        self._one.use_criteria([self._criteria[rank]])
-        with nullcontext() if rank == self.workers - 1 and not self._rounds else self._one.no_sync():
-            yield self._one
-        if self._rounds:
-            self._round()
-        _copy(list(self.model.buffers()), self._buffers[rank])
-
-    @property
-    def _grads(self) -> list[Tensor]:
-        "Of all parameters: DDP takes no model that leaves one out."
-        return [cast(Tensor, p.grad) for p in self.parameters]
+        with super()._turn(rank) as replica:
+            yield replica
+        if self._defers_updates():
+            self._take_gradients(replica.gradient_scale.of_all, replica.gradient_scale.loss_scale())
 
     @torch.no_grad()
-    def _round(self) -> None:
-        "Take a worker's gradient: its message, or in bf16 its share of the mean."
-        for gradient, total in zip(self._grads, self._sums):
+    def _take_gradients(self, gradients: list[Tensor], loss_scale: float | None) -> None:
+        "Compress a worker's gradients, add them to the sum, and clear them."
+        for gradient, total in zip(gradients, self._sums):
             total.add_(gradient.to(torch.bfloat16).div_(self.workers))
         if self._hierarchy:
-            self._hierarchy.add(self._grads, self._one._gradients.loss_scale())
-        torch._foreach_zero_(self._grads)
+            self._hierarchy.add(gradients, loss_scale)
+        torch._foreach_zero_(gradients)
 
     @torch.no_grad()
     def _communicate(self) -> Iterator[Parallel]:
         if self._sums:
-            _copy(self._sums, self._grads)
+            _copy(self._sums, self.gradient_scale.gradients)
             torch._foreach_zero_(self._sums)
         if self._hierarchy:
-            self._hierarchy.finish(self._grads)
-        if self._rounds:
-            self._one.steps += 1
-            yield self._one
-
-    @property
-    def lr(self) -> float:
-        return self._one.lr
+            self._hierarchy.finish(self.gradient_scale.gradients)
+        if self._defers_updates():
+            yield from self._deferred_updates()
 
     @property
     def replicas_differ(self) -> bool:
@@ -447,37 +391,19 @@ class SimulatedAllReduce(Simulated):
     def bytes_sent(self) -> float:
         return allreduce_bytes(self, self.workers)
 
-    def take_statistics(self, model: nn.Module) -> None:
-        super().take_statistics(model)
-        for own in self._buffers:
-            _copy(list(self.model.buffers()), own)
-
-    def averaged(self, batches: Iterable[Tensor] = ()) -> nn.Module:
-        floating = [[b for b in own if b.is_floating_point()] for own in self._buffers]
-        means = [torch.stack(same).mean(0) for same in zip(*floating)]
-        _copy(means, [b for b in self.model.buffers() if b.is_floating_point()])
-        return super().averaged(batches)
-
     def state_dict(self) -> dict:
-        errors = self._hierarchy.state_dict() if self._hierarchy else {}
-        return super().state_dict() | {"one": self._one.state_dict(), "buffers": self._buffers} | errors
+        state = super().state_dict()
+        (state["one"],) = state.pop("workers")
+        return state | (self._hierarchy.state_dict() if self._hierarchy else {})
 
     def load_state_dict(self, state: dict) -> None:
-        super().load_state_dict(state)
-        self._one.load_state_dict(state["one"])
-        for own, saved in zip(self._buffers, state["buffers"]):
-            _copy(saved, own)
+        super().load_state_dict(state | {"workers": [state["one"]]})
         if self._hierarchy:
             self._hierarchy.load_state_dict(state)
 
-    def close(self) -> None:
-        self._one.close()
-
 # %% ../../nbs/algorithms/simulate.ipynb #1135b90f
-def simulation(
-    cfg: TrainConfig,  # names the strategy and the number of simulated workers
-) -> type[Simulated]:  # raises UserError
-    "The class of virtual workers for a strategy."
+def simulation(cfg: TrainConfig) -> type[Simulated]:
+    "The class that simulates the configured strategy. Raises `UserError` if there is none."
     strategy = find_strategy(cfg.strategy)
     if strategy is AllReduce or cfg.simulate < strategy.min_workers:
         return SimulatedLocalSGD if cfg.sync_every > 1 else SimulatedAllReduce
@@ -491,13 +417,8 @@ def simulation(
     )
 
 # %% ../../nbs/algorithms/simulate.ipynb #d89cf2ad
-def make_workers(
-    model: nn.Module,  # with initial weights
-    cfg: TrainConfig,  # names the strategy
-    steps_per_epoch: int,  # for the schedule
-    world: World,  # this process among the others
-) -> Parallel:
-    "The configured strategy around a model: this worker of many, or all workers, simulated."
+def make_workers(model: nn.Module, cfg: TrainConfig, steps_per_epoch: int, world: World) -> Parallel:
+    "Wrap a model in the configured strategy: as one real worker, or as all simulated ones."
     if not cfg.simulate:
         return make_parallel(model, cfg, steps_per_epoch, world)
     cfg = resolve_rounds(cfg, cfg.simulate, cfg.workers_per_node or cfg.simulate)
@@ -508,11 +429,8 @@ def make_workers(
 MOMENTS = {"sgd": 1, "adam": 2, "adamw": 2, "accum-adam": 3, "accum-adamw": 3}
 
 
-def memory_needed(
-    model: nn.Module,  # any worker's
-    cfg: TrainConfig,  # names strategy, wire, topology, optimizer and the number of workers
-) -> int:  # bytes, activations left out
-    "Memory of the simulated workers' weights, moments, messages and wire states."
+def memory_needed(model: nn.Module, cfg: TrainConfig) -> int:
+    "Bytes for the simulated workers' weights, moments, messages and compression state, without activations."
     pieces, size = lay_out([p for p in model.parameters() if p.requires_grad])
     weights, moments, n = 4 * size, 4 * size * MOMENTS[cfg.optimizer], cfg.simulate
     kind = simulation(cfg)
@@ -537,27 +455,21 @@ def memory_needed(
     return n * ((1 + engine.num_state_copies) * weights + moments + 2 * message + kept) + (1 + gradients) * weights
 
 # %% ../../nbs/algorithms/simulate.ipynb #46fb800b
-def free_memory(
-    device: torch.device,  # where the workers compute
-) -> int:  # bytes
-    "Memory that is free for this process."
+def free_memory(device: torch.device) -> int:
+    "Bytes that this process can still allocate on a device."
     if is_gpu(device):
         return torch.get_device_module(device).mem_get_info(device)[0]
     free = int(re.findall(r"MemAvailable:\s+(\d+)", Path("/proc/meminfo").read_text())[0]) * 1024
     limit, used = (Path("/sys/fs/cgroup/memory." + name) for name in ("max", "current"))
     if limit.is_file() and (text := limit.read_text().strip()) != "max":
         stat = limit.with_name("memory.stat").read_text()
-        cached = int(re.findall(r"^inactive_file (\d+)", stat, re.MULTILINE)[0])  # given back when it is needed
+        cached = int(re.findall(r"^inactive_file (\d+)", stat, re.MULTILINE)[0])  # reclaimable
         free = min(free, int(text) - int(used.read_text()) + cached)
     return free
 
 # %% ../../nbs/algorithms/simulate.ipynb #57aed86b
-def check_memory(
-    model: nn.Module,  # any worker's
-    cfg: TrainConfig,  # as for `memory_needed`
-    device: torch.device,  # where the workers compute
-) -> str:  # a line for the log; raises UserError
-    "Refuse what does not fit."
+def check_memory(model: nn.Module, cfg: TrainConfig, device: torch.device) -> str:
+    "Raise `UserError` if the simulated workers do not fit into memory. Returns a line for the log."
     needed, free = memory_needed(model, cfg) / 1e9, free_memory(device) / 1e9
     if needed > 0.9 * free:
         raise UserError(
