@@ -29,79 +29,70 @@ from .replicas import shared_buffers
 from .workers import Workers
 
 # %% ../../nbs/distributed/buffers.ipynb #1b8e8d3d
-_SHARE = 0.01  # of the time, for looking whether rank 0 has changed buffers
-_PASSES = 32  # after which the others look in any case
+_SHARE = 0.01  # of the time is spent polling for changes
+_PASSES = 32  # the most forward passes between two polls
 _PART = 2**20  # bytes under one key: a TCPStore takes 8 MiB at most
 
 
 def _keys(place: int | str, parts: int) -> list[str]:
-    "Of a buffer in the store."
+    "The store's keys for the parts of a buffer."
     return [f"buffers/{place}/{part}-of-{parts}" for part in range(parts)]
 
 
 class Buffers:
-    "The buffers of a model that several workers train."
+    "Passes the loop's changes to buffers from rank 0 to the other ranks, if `are_shared` (`broadcast_buffers`)."
 
-    def __init__(
-        self,
-        module: nn.Module,
-        workers: Workers,  # that train it
-        are_shared: bool,  # False: whatever happens, each worker keeps its own
-    ) -> None:
+    def __init__(self, module: nn.Module, workers: Workers, are_shared: bool) -> None:
         self.module, self.workers, self.are_shared = module, workers, are_shared and workers.size > 1
         layers = [layer for layer in module.modules() if not isinstance(layer, _NormBase)]
         ignored = set(map(id, module.buffers())) - set(map(id, shared_buffers(module).values()))
         self._places = [(m._buffers, name) for m in layers for name, b in m._buffers.items() if id(b) not in ignored]
-        self._seen = self._state()  # before the loop could change them
-        self._changes: dict[str, tuple[int, int]] = {}  # by place: the latest that was written or read, and its parts
-        self._asked, self._cost = 0.0, 1.0  # when the others looked, and the least seconds that it took
-        self._passes = 0  # since then
-        self._waiting: list[tuple[int, int, Tensor]] = []  # backward passes before a change, its place and value
+        self._seen = self._state()
+        self._changes: dict[str, tuple[int, int]] = {}  # by buffer: the number of its latest change, and of parts
+        self._asked, self._cost = 0.0, 1.0  # time of the latest poll, and seconds of the fastest
+        self._passes = 0  # since the latest poll
+        self._waiting: list[tuple[int, int, Tensor]] = []  # changes not yet due: backward pass, buffer index, value
 
     @property
     def to_average(self) -> list[Tensor]:
-        "Those that belong to the averaged model. Where each worker keeps its own, only running statistics do."
+        "The buffers that `averaged()` averages: only running statistics, if buffers are not shared."
         statistics = {id(b) for m in self.module.modules() if isinstance(m, _NormBase) for b in m.buffers()}
         floating = [b for b in shared_buffers(self.module).values() if b.is_floating_point()]
         return [b for b in floating if self.are_shared or self.workers.size == 1 or id(b) in statistics]
 
     @property
     def are_watched(self) -> bool:
-        "True if the loop may change some for all workers."
+        "True if there are shared buffers other than running statistics."
         return self.are_shared and bool(self._places)
 
     def _state(self) -> list[tuple[int, int]]:
-        "What changes with each buffer: the object, or torch's count of changes."
+        "Each buffer's identity and version counter, which reveal replacement and in-place changes."
         found = [buffers.get(name) for buffers, name in self._places]
         return [(id(b), 0 if b is None or b.is_inference() else b._version) for b in found]
 
     def note(self) -> None:
-        "Take what has happened so far for the model's own doing."
+        "Attribute all changes so far to the model itself, so that they stay local."
         if self.are_watched:
             self._seen = self._state()
 
-    def exchange(
-        self,
-        passes: int,  # backward passes of this worker so far
-        is_due: bool = False,  # whether to look in any case
-    ) -> None:
-        "Tell the others what the loop has changed on rank 0, or look for it."
+    def exchange(self, passes: int, is_due: bool = False) -> None:
+        "Publish changes on rank 0, or apply those made within `passes` backward passes. `is_due` forces a poll."
         if not self.are_watched:
             return
         if self.workers.rank == 0:
-            self._tell(passes)
+            self._publish(passes)
             return
         self._passes += 1
         if is_due or self._passes >= _PASSES or time.monotonic() - self._asked > self._cost / _SHARE:
             self._passes, began = 0, time.monotonic()
-            self._read()
+            self._poll()
             self._asked = time.monotonic()
             self._cost = min(self._cost, self._asked - began)
         while self._waiting and self._waiting[0][0] <= passes:  # rank 0 may be some steps ahead
-            self._take(*self._waiting.pop(0)[1:])
+            self._apply(*self._waiting.pop(0)[1:])
 
-    def _tell(self, passes: int) -> None:
-        "Write down the buffers that the loop has changed, over their earlier values."
+    def _publish(self, passes: int) -> None:
+        "Write the buffers that the loop has changed to the store, replacing their earlier values."
         store: Any = self.workers.store
         before, self._seen = self._seen, self._state()
         for k, (buffers, name) in enumerate(self._places):
@@ -115,8 +106,8 @@ class Buffers:
                     store.set(key, number.to_bytes(8, "big") + part)
                 store.set("buffers", json.dumps(self._changes))
 
-    def _read(self) -> None:
-        "Fetch the buffers that rank 0 has changed since the last time."
+    def _poll(self) -> None:
+        "Fetch the buffers that rank 0 has changed since the last poll."
         store: Any = self.workers.store
         written = json.loads(store.get("buffers")) if store.check(["buffers"]) else {}
         for k, (number, count) in written.items():
@@ -129,8 +120,8 @@ class Buffers:
         self._waiting.sort(key=lambda change: change[0])
 
     @torch.no_grad()
-    def _take(self, k: int, value: Tensor) -> None:
-        "Have the value of a change."
+    def _apply(self, k: int, value: Tensor) -> None:
+        "Set buffer `k`, in place if its shape is unchanged."
         buffers, name = self._places[k]
         if (mine := buffers[name]) is not None and mine.shape == value.shape:
             mine.copy_(value)
@@ -139,7 +130,7 @@ class Buffers:
 
     @torch.no_grad()
     def broadcast(self) -> None:
-        "Have all buffers of rank 0, as with DDP."
+        "Broadcast all buffers from rank 0, as DDP does."
         if not self.are_shared:
             return
         alike: defaultdict[torch.dtype, list[Tensor]] = defaultdict(list)
@@ -152,15 +143,13 @@ class Buffers:
             torch._foreach_copy_(buffers, [value.view_as(buffer) for buffer, value in zip(buffers, values)])
 
 # %% ../../nbs/distributed/buffers.ipynb #f6fdcd8e
-def running_norms(
-    model: nn.Module,
-) -> list[Any]:  # _BatchNorm
-    "The layers that have running statistics."
+def running_norms(model: nn.Module) -> list[Any]:
+    "Return the BatchNorm layers that have running statistics."
     return [m for m in model.modules() if isinstance(m, _BatchNorm) and m.track_running_stats]
 
 
 def _moments(norms: Sequence[Any], passes: Iterable[Callable[[], object]]) -> tuple[Tensor, list[Tensor], list[Tensor]]:
-    "For each layer the number of its calls, and the sums over them of the mean, and of the mean square."
+    "Return each layer's number of calls, and the sums of its inputs' mean and mean square over those calls."
     first, second = ([torch.zeros_like(m.running_mean, dtype=torch.float64) for m in norms] for _ in range(2))
     calls = torch.zeros(len(norms), dtype=torch.float64, device=first[0].device)
 
@@ -170,7 +159,7 @@ def _moments(norms: Sequence[Any], passes: Iterable[Callable[[], object]]) -> tu
 
     def add(m: Any, *_: Any) -> None:
         k, square = norms.index(m), m.running_var + m.running_mean.double().square()
-        is_finite = square.isfinite().all()  # a pass that has overflown does not count
+        is_finite = square.isfinite().all()  # a pass that overflowed does not count
         calls[k] += is_finite
         first[k] += m.running_mean.where(is_finite, 0)
         second[k] += square.where(is_finite, 0)
@@ -186,11 +175,11 @@ def _moments(norms: Sequence[Any], passes: Iterable[Callable[[], object]]) -> tu
 
 @torch.no_grad()
 def measure_statistics(
-    norms: Sequence[Any],  # _BatchNorm, of a model in evaluation mode
+    norms: Sequence[Any],  # BatchNorm layers of a model in evaluation mode
     passes: Iterable[Callable[[], object]],  # forward passes of this worker's examples
     average: Callable[[list[Tensor]], None],  # replaces tensors by their mean over all workers
 ) -> None:
-    "Give layers the running statistics of these passes, over all workers. One that is not called keeps its own."
+    "Set running statistics from these passes, pooled over all workers. A layer that is never called is unchanged."
     known = [(m.momentum, m.running_mean.clone(), m.running_var.clone(), m.num_batches_tracked) for m in norms]
     for m, (*_, batches) in zip(norms, known):
         m.train()
@@ -211,22 +200,18 @@ def measure_statistics(
             m.running_var.copy_(xx / n - (x / n).square())
 
 # %% ../../nbs/distributed/buffers.ipynb #dad33148
-_EXAMPLES = 512  # of all workers
+_EXAMPLES = 512  # over all workers
 _MEGABYTES = 256  # on each worker
 
 
 class LatestInputs:
-    "What a model with BatchNorm was last trained with."
+    "Keeps a worker's latest training inputs, and recalibrates BatchNorm on them."
 
-    def __init__(
-        self,
-        module: nn.Module,
-        workers: int,  # that train it
-    ) -> None:
+    def __init__(self, module: nn.Module, workers: int) -> None:
         self.module, self.history = module, InputHistory(-(-_EXAMPLES // workers), _MEGABYTES)
         shared = set(map(id, shared_buffers(module).values()))
         self._norms = [m for m in running_norms(module) if {id(m.running_mean), id(m.running_var)} <= shared]
-        self._trained: list[Any] = []  # those that normalised by the batch
+        self._trained: list[Any] = []  # layers that were in training mode in the latest pass
         self._has_warned = False
 
     @property
@@ -239,7 +224,7 @@ class LatestInputs:
         return self._norms[0].running_mean.device
 
     def keep(self, args: Any, kwargs: Any) -> None:
-        "Remember a forward pass of the training, if BatchNorm learns from it."
+        "Keep the inputs of a forward pass if it updates BatchNorm's statistics."
         self._trained = [m for m in self._norms if m.training]
         if self._trained and not is_capturing(self._device):  # a CUDA graph must not include the copy's stream
             self.history.add(args, kwargs, self._device)
@@ -268,9 +253,9 @@ class LatestInputs:
     def measure(
         self,
         average: Callable[[list[Tensor]], None],  # replaces tensors by their mean over all workers
-        batches: Iterable[Any] | None = None,  # inputs, or sequences that begin with them; None: the latest examples
+        batches: Iterable[Any] | None = None,  # as a loader yields them; None: the latest inputs
     ) -> None:
-        "Measure BatchNorm's statistics."
+        "Recalibrate the layers that any rank has trained. Call it on all ranks."
         if not self._norms:
             return
         are_trained = self._norms[0].running_mean.new_tensor([float(m in self._trained) for m in self._norms])
@@ -280,7 +265,7 @@ class LatestInputs:
             self._measure_together(norms, passes, average)
 
     def _measure_together(self, norms: list[Any], passes: Iterable[Callable], average: Callable) -> None:
-        "If a pass fails on one worker, all raise: nobody is left waiting for its statistics."
+        "Run `measure_statistics`. If a pass fails on one rank, raise on all, so that none waits for it."
         errors: list[Exception] = []
 
         def attempt() -> None:

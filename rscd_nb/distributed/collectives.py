@@ -29,7 +29,7 @@ from ..torch_patches import after_backward, backward_pass_number, storage_uses
 
 # %% ../../nbs/distributed/collectives.ipynb #7dafd691
 def _in_chunks(tensors: Sequence[Tensor], least: int = 2**20) -> list[list[Tensor]]:
-    "Runs of tensors with an eighth of all elements, or `least`, at most. Larger tensors are split by rows."
+    "Group tensors into chunks of at most an eighth of all elements, or `least`. Larger tensors are split by rows."
     limit = max(least, sum(t.numel() for t in tensors) // 8)
     runs: list[list[Tensor]] = [[]]
     size = 0
@@ -66,7 +66,7 @@ def average_(
 
 # %% ../../nbs/distributed/collectives.ipynb #8e7c290f
 def local_mean(tensors: Iterable[Tensor]) -> Tensor:
-    "The mean of tensors in this process, made one by one: together they may not fit into memory."
+    "Average tensors of this process one at a time, since they may not fit into memory together."
     total, count = torch.zeros((), device="cpu"), 0
     for t in tensors:
         total, count = t.clone() if not count else total.add_(t), count + 1
@@ -75,7 +75,7 @@ def local_mean(tensors: Iterable[Tensor]) -> Tensor:
 # %% ../../nbs/distributed/collectives.ipynb #0afef517
 @torch.no_grad()
 def consensus_distance(
-    models: Sequence[nn.Module],  # of the workers in this process: one, unless they are simulated
+    models: Sequence[nn.Module],  # this process's replicas: one, unless workers are simulated
     group: dist.ProcessGroup | None = None,  # None: all workers
 ) -> float:
     "Distance of the workers to their mean x, relative to its norm: sqrt(mean_i |x_i - x|^2) / |x|."
@@ -89,12 +89,12 @@ def consensus_distance(
 
 # %% ../../nbs/distributed/collectives.ipynb #a4844bf7
 class ConsensusSample:
-    "The consensus distance of a sample of the weights, measured while training goes on."
+    "The consensus distance of a sample of the weights, measured asynchronously."
 
     def __init__(
         self,
         workers: Sequence[Sequence[Tensor]],  # parameters of each worker in this process
-        size: int = 8192,  # of the sample
+        size: int = 8192,  # number of sampled weights
     ) -> None:
         params = workers[0]
         share = min(1, size / sum(p.numel() for p in params))
@@ -106,18 +106,18 @@ class ConsensusSample:
         self._at = [at.to(p.device) for p, at in zip(params, drawn)]
 
     def _draw(self, params: Sequence[Tensor]) -> Tensor:
-        "The sample of a worker, and its squared length."
+        "A worker's sample, followed by its squared norm."
         x = torch.cat([in_memory_order(p)[at] for p, at in zip(params, self._at)]).double()
         return torch.cat([x, x.square().sum()[None]])
 
     @torch.no_grad()
     def start(self) -> None:
-        "Begin to measure; all workers at the same step."
+        "Start a measurement. Call it on all workers at the same step."
         sums = local_mean(map(self._draw, self._workers))
         self._pending = dist.all_reduce(sums, async_op=True), sums
 
     def read(self) -> float | None:
-        "Wait for the distance that `start` began to measure; None if nothing was begun."
+        "Wait for the measurement and return the distance, or None if none was started."
         if self._pending is None:
             return None
         (work, sums), self._pending = self._pending, None
@@ -127,11 +127,11 @@ class ConsensusSample:
 
 # %% ../../nbs/distributed/collectives.ipynb #0a7df7b6
 _BUCKET_MB = 25  # as in DDP
-_COMPRESSED_MB = 1  # at most: a slow link is to be busy early
+_COMPRESSED_MB = 1  # small, so that a slow link starts sending early
 
 
 def _is_free(memory: Tensor) -> bool:
-    "Tell whether no other tensor lies in the same memory."
+    "Return whether no other tensor shares this one's storage."
     return storage_uses(memory) == storage_uses(torch.empty(1, device="cpu"))
 
 
@@ -148,13 +148,13 @@ def _somebody_has(flags: Tensor, params: Sequence[Tensor]) -> list[float]:
 
 
 class _Gradients(FlatBucket):
-    "The gradients of a bucket on their way to the mean."
+    "A bucket of gradients that are averaged exactly."
 
     def __init__(self, params: list[Tensor]) -> None:
         *starts, self._end = accumulate((p.numel() for p in params), initial=0)
         super().__init__(params, starts)
-        self.missing: set[int] = set()  # places in `params` whose gradient is still to come
-        self.older: set[int] = set()  # places whose gradient was there before the backward pass
+        self.missing: set[int] = set()  # indices of parameters whose gradient is not ready yet
+        self.older: set[int] = set()  # indices of those that had a gradient before the backward pass
         self.flat: Tensor | None = None  # the message, and then the sum
         self.work: dist.Work | None = None
 
@@ -164,11 +164,11 @@ class _Gradients(FlatBucket):
         self.older = {place for place, p in enumerate(self.params) if p.grad is not None}
 
     def _split(self, flat: Tensor) -> tuple[list[Tensor], Tensor]:
-        "Places of the gradients in the message, and of the 1 behind them for each that is there."
+        "Return views of the message's gradients and flags."
         return self.views(flat), flat[self._end :]
 
     def _memory(self) -> Tensor:
-        "Room for the message: that of the one before, unless somebody keeps its gradients."
+        "Return the message buffer. Reuse the previous one, unless its gradients are still referenced."
         if self.flat is None or not _is_free(self.flat):
             size = self._end + len(self.params)
             dtype = reduce(torch.promote_types, (p.dtype for p in self.params))
@@ -176,7 +176,7 @@ class _Gradients(FlatBucket):
         return self.flat
 
     def send(self, group: dist.ProcessGroup) -> None:
-        "Start to sum the workers' gradients."
+        "Start the All-Reduce."
         flat, workers = self._memory(), dist.get_world_size(group)
         means, there = self._split(flat)
         if absent := [mean for p, mean in zip(self.params, means) if p.grad is None]:
@@ -188,7 +188,7 @@ class _Gradients(FlatBucket):
         self.work = dist.all_reduce(flat, group=group, async_op=True)
 
     def receive(self) -> None:
-        "Take the mean for each gradient that somebody has."
+        "Wait for the mean, and set each gradient that at least one worker had."
         assert self.work is not None and self.flat is not None
         self.work.wait()
         self.work = None
@@ -197,7 +197,7 @@ class _Gradients(FlatBucket):
         for place, (p, mean, share) in enumerate(zip(self.params, means, _somebody_has(there, self.params))):
             if share and p.grad is not None and p.grad.is_sparse:
                 p.grad = mean.to(p.dtype).to_sparse(p.grad.sparse_dim())
-            elif place in self.older or mean.dtype != p.dtype:  # somebody may know it by its memory
+            elif place in self.older or mean.dtype != p.dtype:  # other code may refer to its memory
                 if share:
                     p.grad = torch.empty_like(p) if p.grad is None else p.grad
                     targets.append(p.grad)
@@ -208,7 +208,7 @@ class _Gradients(FlatBucket):
 
 # %% ../../nbs/distributed/collectives.ipynb #b37ba1be
 class _Compressed:
-    "Gradients on their way to the mean by hierarchical All-Reduce."
+    "Gradients that are averaged by hierarchical All-Reduce."
 
     def __init__(
         self, params: list[Tensor], group: dist.ProcessGroup, compression: str, machine: Machine | None
@@ -217,12 +217,12 @@ class _Compressed:
         self.params = self.reducer.params
         self._flags = torch.zeros(len(self.params), dtype=torch.float32, device=self.reducer.device)
         self._flag_reducer = HierarchicalAllReduce([self._flags], group, "fp32", machine)
-        self._stand_ins: list[tuple[int, Tensor]] = []  # for gradients that are missing, laid out otherwise, or shared
+        self._stand_ins: list[tuple[int, Tensor]] = []  # for missing, shared or differently strided gradients
         self._places = {id(p): place for place, p in enumerate(self.params)}
 
     @property
     def bytes(self) -> float:
-        "Sent in the latest backward pass."
+        "Bytes sent in the latest backward pass."
         return self.reducer.bytes + self._flag_reducer.bytes
 
     def begin(self) -> None:
@@ -251,7 +251,7 @@ class _Compressed:
         self.reducer.add(params, flat)
 
     def receive(self) -> None:
-        "Take the mean for each gradient that somebody has."
+        "Wait for the mean, and set each gradient that at least one worker had."
         _set_flags(self._flags, self.params)
         self._flag_reducer.add([self._flags], [self._flags])
         self.reducer.finish()
@@ -281,7 +281,7 @@ class _CompressedBucket:
 
     def __init__(self, params: list[Tensor], compressed: _Compressed) -> None:
         self.params, self._compressed = params, compressed
-        self.missing: set[int] = set()  # places in `params` whose gradient is still to come
+        self.missing: set[int] = set()  # indices of parameters whose gradient is not ready yet
 
     def begin(self) -> None:
         self.missing = set(range(len(self.params)))
@@ -291,19 +291,19 @@ class _CompressedBucket:
 
 # %% ../../nbs/distributed/collectives.ipynb #f3570c7e
 class GradientMean:
-    "Gradients that the workers of a process group average."
+    "Averages gradients over a process group during each backward pass, optionally with compression."
 
     def __init__(
         self,
         params: Iterable[Tensor],  # in the order of the forward pass
-        group: dist.ProcessGroup,  # the workers
+        group: dist.ProcessGroup,
         compression: str = "fp32",  # between machines: fp32, bf16, int8 or int4
-        machine: Machine | None = None,  # this worker's, if `group` has all processes; None: each worker is a machine
-        bucket_mb: float = _BUCKET_MB,  # MiB
+        machine: Machine | None = None,  # requires that `group` has all ranks; None: each rank is a machine
+        bucket_mb: float = _BUCKET_MB,
     ) -> None:
         self.params = [p for p in params if p.requires_grad]
         self.group, self.compression, self._machine, self._bucket_mb = group, compression, machine, bucket_mb
-        self.is_on = True  # False: gradients only add up
+        self.is_on = True  # False: gradients accumulate locally
         self.overlaps = True  # False: nothing is sent before the backward pass has ended
         self._next: int | None = None  # the bucket to be sent next; None between backward passes
         self._hooks: list[Any] = []
@@ -311,7 +311,7 @@ class GradientMean:
         self._knows_sparse = self._compressed is None
 
     def _plan(self, sparse: list[int]) -> None:
-        "Make the buckets and their hooks; `sparse` has places in `params`."
+        "Create the buckets and their hooks. `sparse` holds the indices of parameters with sparse gradients."
         self.close()
         self._sparse, self._compressed, small = sparse, None, []
         exact = self.params[::-1]
@@ -336,11 +336,8 @@ class GradientMean:
         workers, exact = dist.get_world_size(self.group), sum(p.nbytes for one in self._exact for p in one.params)
         return exact * 2 * (workers - 1) / workers + (self._compressed.bytes if self._compressed else 0)
 
-    def before_forward(
-        self,
-        is_on: bool,  # whether the next backward pass averages
-    ) -> None:
-        "Forget a backward pass that an error has ended."
+    def before_forward(self, is_on: bool) -> None:
+        "Set whether the next backward pass averages, and discard one that an exception interrupted."
         self.is_on = is_on
         if backward_pass_number() == -1:  # no recomputation in the middle of a backward pass
             self._next = None
@@ -386,7 +383,7 @@ class GradientMean:
 
     @torch.no_grad()
     def _finish(self) -> None:
-        "Send the rest, and have the means."
+        "Send the remaining buckets, and wait for all of them."
         if not self._knows_sparse:
             self._find_sparse()
         for k in range(self._next or 0, len(self.buckets)):
@@ -399,20 +396,20 @@ class GradientMean:
 
     @torch.no_grad()
     def average(self) -> None:
-        "Average the gradients that are there now."
+        "Average the current gradients outside of a backward pass."
         for bucket in self.buckets:
             bucket.begin()
         self._next = 0
         self._finish()
 
     def state_dict(self) -> dict[str, Any]:
-        "This worker's error feedback; empty if there is none."
+        "Return this worker's error feedback, which is empty without compression."
         if not (self._compressed and self._knows_sparse):
             return {}
         return {"sparse": self._sparse} | self._compressed.reducer.state_dict()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        "Resume from `state_dict` of a mean with the same parameters and compression. All workers call it, or none."
+        "Load a state that was saved with the same parameters and compression. Call it on all ranks or on none."
         if not state:
             return
         if list(state["sparse"]) != self._sparse:
@@ -422,23 +419,19 @@ class GradientMean:
             self._compressed.reducer.load_state_dict(state)
 
     def close(self) -> None:
-        "Leave the gradients alone from now on."
+        "Remove the hooks."
         for hook in self._hooks:
             hook.remove()
 
-# %% ../../nbs/distributed/collectives.ipynb #112b1d87
+# %% ../../nbs/distributed/collectives.ipynb #688cf093
 class BackwardPasses:
-    "Tells when a backward pass has brought gradients to a model."
+    "Calls the bound method `ended` after each backward pass that reaches `params`, without keeping its object alive."
 
-    def __init__(
-        self,
-        params: Iterable[Tensor],  # those that are trained
-        ended: Callable[[], None],  # called at the end of each pass; the bound method of an object that may vanish
-    ) -> None:
+    def __init__(self, params: Iterable[Tensor], ended: Callable[[], None]) -> None:
         self.params = list(params)
         self._ended = weakref.WeakMethod(ended)
-        self.missing: list[int] = []  # places of weights without gradient after the latest pass, before any average
-        self._pass = -1  # torch's number of it
+        self.missing: list[int] = []  # indices of parameters without a local gradient in the latest pass
+        self._pass = -1  # autograd's id of the latest pass
         me = weakref.ref(self)
         self._hooks = [
             p.register_post_accumulate_grad_hook(lambda _: (passes := me()) and passes._begin()) for p in self.params
@@ -450,7 +443,7 @@ class BackwardPasses:
             after_backward(self._end)
 
     def _end(self) -> None:
-        "Wait for what else happens when a backward pass ends, such as an average."
+        "Queue `ended` behind the pass's other callbacks, such as that of `GradientMean`."
         self.missing = [k for k, p in enumerate(self.params) if p.grad is None]
         after_backward(self._tell)
 
@@ -459,6 +452,6 @@ class BackwardPasses:
             ended()
 
     def close(self) -> None:
-        "Tell nothing any more."
+        "Remove the hooks."
         for hook in self._hooks:
             hook.remove()

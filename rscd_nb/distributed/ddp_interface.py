@@ -24,12 +24,12 @@ from ..torch_patches import accelerator_state, wrap_trainer_init
 
 # %% ../../nbs/distributed/ddp_interface.ipynb #008426ad
 class TorchDDP(DistributedDataParallel):
-    "torch's own DistributedDataParallel, also where `rscd run` has replaced that one's methods."
+    "torch's `DistributedDataParallel` with an `averaged()` method, unaffected by the patches of `rscd run`."
 
     __deepcopy__ = None
 
     def averaged(self, batches: Any = None) -> AbstractContextManager:
-        "As `GossipDataParallel.averaged`, with nothing to do: all workers have the same weights."
+        "Do nothing, because all ranks already have the same weights. See `GossipDataParallel.averaged`."
         return nullcontext(self)
 
 
@@ -40,18 +40,16 @@ _make, _get_state = TorchDDP.__init__, TorchDDP.__getstate__
 
 
 def original_ddp(
-    module: nn.Module,  # with a weight that is trained
-    process_group: dist.ProcessGroup | None,  # the workers
-    **arguments: Any,  # others of DDP
-) -> DistributedDataParallel:  # to be looked at, and not called
-    "What torch makes of a module, whatever has become of its class."
+    module: nn.Module, process_group: dist.ProcessGroup | None, **arguments: Any
+) -> DistributedDataParallel:
+    "Build torch's own DDP, even if its class is patched. The result is only for reading attributes."
     model = DistributedDataParallel.__new__(DistributedDataParallel)
     _make(model, module, process_group=process_group, init_sync=False, **arguments)
     return model
 
 
 class _Nothing:
-    "Has every method, and does nothing."
+    "Accepts any method call, and does nothing."
 
     def __getattr__(self, name: str) -> Callable:
         if name.startswith("__"):
@@ -59,29 +57,24 @@ class _Nothing:
         return lambda *args, **kwargs: None
 
 
-def take_attributes(
-    model: nn.Module,  # that stands for a DistributedDataParallel
-    own: DistributedDataParallel,  # by `original_ddp`
-) -> None:
-    "Give a model the attributes that torch's has."
+def take_attributes(model: nn.Module, own: DistributedDataParallel) -> None:
+    "Give `model` the attributes of `own`, a result of `original_ddp`, that it lacks."
     for name, value in vars(own).items():
         if name not in ("_accum_grad_hooks", "process_group"):
             vars(model).setdefault(name, value)
     vars(model).update(reducer=_Nothing(), logger=_Nothing())
 
 
-def picklable(
-    module: nn.Module,  # what is wrapped
-) -> dict[str, Any]:
-    "What torch pickles of a DistributedDataParallel, to be loaded with torch alone."
+def picklable(module: nn.Module) -> dict[str, Any]:
+    "Return the pickled state of a DDP around `module`, which loads without this package."
     return _get_state(original_ddp(module, None))
 
 # %% ../../nbs/distributed/ddp_interface.ipynb #db5d56f8
 class DDPInterface(DistributedDataParallel):
-    "A DistributedDataParallel for isinstance, without gradients that are averaged."
+    "A subclass of `DistributedDataParallel` that has its type and attributes, but does not average gradients."
 
-    module: nn.Module  # what is wrapped
-    device: torch.device  # where it is
+    module: nn.Module
+    device: torch.device
 
     def __init__(self) -> None:
         nn.Module.__init__(self)
@@ -91,20 +84,20 @@ class DDPInterface(DistributedDataParallel):
             _let_trainer_unwrap()
 
     def _set_static_graph(self) -> None:
-        "Nothing: how gradients are found does not matter here."
+        "Do nothing, because there is no reducer to inform."
 
     def _get_ddp_logging_data(self) -> dict[str, Any]:
         return {}
 
     def register_comm_hook(self, state: object, hook: Callable) -> None:  # raises UserError
-        "Refuse: gradients are not sent."
+        "Not supported, because no gradients are sent."
         raise UserError(
             "GossipDataParallel does not support communication hooks, because it sends no gradients; set compression."
         )
 
     @property
     def _is_accelerate_prepared(self) -> bool:  # raises UserError
-        "True, lest accelerate puts DDP around the wrapper. What accelerate does to a module must be done by then."
+        "True, so that accelerate does not wrap the model again. Raises if the module still needs preparing."
         if (state := accelerator_state()) is None:
             return True
         is_prepared = getattr(self.module, "_is_accelerate_prepared", False)
@@ -117,12 +110,12 @@ class DDPInterface(DistributedDataParallel):
 
     @_is_accelerate_prepared.setter
     def _is_accelerate_prepared(self, value: bool) -> None:
-        "Remember what accelerate has done, where it is accelerate that wraps."
+        "Mark the module as prepared, when accelerate itself has created the wrapper."
         vars(self.module)["_is_accelerate_prepared"] = value
 
 # %% ../../nbs/distributed/ddp_interface.ipynb #2276cfb0
 def check_transformers() -> None:  # raises UserError
-    "Refuse a Trainer that prepares the optimizer only of a model that it has wrapped itself."
+    "Reject old versions of `Trainer`, which prepare the optimizer only if they wrap the model themselves."
     version = sys.modules["transformers"].__version__
     if [int(number) for number in version.split(".")[:2]] < [4, 57]:
         raise UserError(
@@ -133,7 +126,7 @@ def check_transformers() -> None:  # raises UserError
 
 @cache
 def _let_trainer_unwrap() -> None:
-    "Have transformers' Trainer take a wrapped model."
+    "Patch transformers' `Trainer` to accept a wrapped model."
 
     def init(make: Callable, trainer: Any, model: Any = None, *args: Any, **kwargs: Any) -> None:
         if not isinstance(model, DDPInterface):

@@ -7,6 +7,7 @@ __all__ = []
 
 # %% ../../nbs/distributed/loop_check.ipynb #f1d3999c
 import gc
+import json
 import math
 import time
 from collections import deque
@@ -34,7 +35,7 @@ _FITTING = (optim.SGD, optim.ASGD, optim.Adam, optim.AdamW, optim.NAdam, optim.R
 
 
 def shares_moment(optimizer: Optimizer) -> bool:
-    "Tell whether an optimizer has peers average its second moment, as `SharedAdam` does."
+    "Return whether an optimizer averages its second moment with peers, as `SharedAdam` does."
     return callable(getattr(optimizer, "shared", None))
 
 
@@ -43,10 +44,8 @@ def _is_a(optimizer: Optimizer, *names: str) -> bool:
     return any(kind.__name__ in names for kind in type(optimizer).__mro__)
 
 
-def fits(
-    optimizer: Optimizer,  # any
-) -> bool:
-    "Tell whether an optimizer steps as one of torch's does that learn the same by gossip."
+def fits(optimizer: Optimizer) -> bool:
+    "Return whether gossip supports an optimizer's `step`."
     return shares_moment(optimizer) or unwrap(type(optimizer).step) in {unwrap(kind.step) for kind in _FITTING}
 
 # %% ../../nbs/distributed/loop_check.ipynb #c1da6473
@@ -59,28 +58,28 @@ def optimizers_of(weights: Iterable[Tensor]) -> Iterator[Optimizer]:
 
 
 def _held_by(optimizer: Optimizer) -> set[int]:
-    "The weights of an optimizer, by id."
+    "The ids of an optimizer's parameters."
     return {id(p) for group in getattr(optimizer, "param_groups", ()) for p in group["params"]}
 
 # %% ../../nbs/distributed/loop_check.ipynb #dcab8830
 def is_wrapper(optimizer: Optimizer) -> bool:
-    "Tell whether optimizers among the attributes of this one hold all of its weights."
+    "Return whether an optimizer has inner optimizers that hold all of its parameters."
     attributes = [value for name, value in vars(optimizer).items() if name not in ("state", "param_groups")]
     inside = [found for found in tree_leaves(attributes) if isinstance(found, Optimizer) and found is not optimizer]
     return bool(inside) and _held_by(optimizer) <= set().union(*map(_held_by, inside))
 
 # %% ../../nbs/distributed/loop_check.ipynb #cbe8d8a3
-_PLACES = 64  # of a weight
+_PLACES = 64  # sampled elements per tensor
 
 
 @cache
 def _places(size: int, device: torch.device) -> Tensor:  # (_PLACES,)
-    "Places in a tensor, the same on all workers."
+    "Random indices into a tensor, the same on all ranks."
     return torch.randint(size, (_PLACES,), generator=torch.Generator().manual_seed(size), device="cpu").to(device)
 
 
 def _rows(tensors: Sequence[Tensor | None], device: torch.device) -> Tensor:  # (len(tensors), _PLACES) float32
-    "Some places of weights or their gradients; zeros where there is none."
+    "A sample of each tensor, with zeros for a missing one."
     nothing = torch.zeros(_PLACES, device=device)
     dense = (t if t is None or not t.is_sparse else t.to_dense() for t in tensors)
     return torch.stack(
@@ -88,12 +87,9 @@ def _rows(tensors: Sequence[Tensor | None], device: torch.device) -> Tensor:  # 
     )
 
 
-def _factor(
-    before: Tensor,  # places of the gradients, a row for each weight
-    after: Tensor,  # the same places at the step
-) -> float | None:  # None: there is no such number
-    "The number that all gradients were multiplied by."
-    here = after.any(1)  # a weight whose gradient was thrown away is left out
+def _factor(before: Tensor, after: Tensor) -> float | None:
+    "Return the factor by which the loop has scaled all sampled gradients, or None if it has changed them otherwise."
+    here = after.any(1)  # ignore gradients that the loop has discarded
     before, after = before[here].double(), after[here].double()
     size = float(before.square().sum())
     if not size or not math.isfinite(size):
@@ -112,23 +108,23 @@ _TURNS = "parts of the model have gradients on some workers only"
 
 
 class LoopCheck:
-    "What a worker finds out about the loop that trains its model."
+    "Watches the optimizers and gradients of one rank's training loop."
 
     def __init__(
         self,
-        weights: Sequence[Tensor],  # that are trained
-        is_strict: bool = True,  # False: noise does not matter
-        trusts: bool = False,  # whether all optimizers count as fitting
+        weights: Sequence[Tensor],  # the trained parameters
+        is_strict: bool = True,  # False: accept loops that are sensitive to gradient noise
+        trusts: bool = False,  # True: accept any optimizer
     ) -> None:
         self.is_strict, self.trusts, self.device = is_strict, trusts, weights[0].device
-        self.against = ""  # what speaks against gossip
+        self.against = ""  # a reason against gossip
         self.needs_exact = False  # whether gradients must not be rounded
         self._steppers: WeakSet[Optimizer] = WeakSet()  # that have stepped, but for wrappers
         self._wrappers: WeakSet[Optimizer] = WeakSet()
         self._start = _rows(weights, self.device)  # at the last report
         self._gradients: Tensor | None = None  # after the backward pass
         self._first_factor: float | None = None
-        self._missing: dict[int, list[int]] = {}  # places of weights without gradient, by backward pass
+        self._missing: dict[int, list[int]] = {}  # indices of parameters without a gradient, by backward pass
         holders = sorted(optimizers_of(weights), key=_name_of)
         self._has_optimizer, self._has_stepped = bool(holders), False
         others = {id(p) for p in weights}.difference(*(_held_by(each) for each in holders if fits(each)))
@@ -137,7 +133,7 @@ class LoopCheck:
                 self._judge(optimizer)
 
     def _judge(self, optimizer: Optimizer) -> None:
-        "Note an optimizer that gossip does not fit."
+        "Record a reason against gossip if this optimizer is one."
         self.needs_exact |= _is_a(optimizer, "LBFGS")
         if _is_a(optimizer, "LBFGS", "ZeroRedundancyOptimizer"):
             self.against = f"{_name_of(optimizer)} needs the same gradient on all ranks"
@@ -152,16 +148,16 @@ class LoopCheck:
             self._missing[number] = places
 
     def keep_gradients(self, weights: Sequence[Tensor]) -> None:
-        "Keep some places of the gradients, to see whether the loop changes them."
+        "Sample the gradients, to see whether the loop changes them before the step."
         if self.is_strict and not self.against:
             self._gradients = _rows([p.grad for p in weights], self.device)
 
     def forget_gradients(self) -> None:
-        "Expect nothing of the gradients of the next step."
+        "Skip the comparison of gradients at the next step."
         self._gradients = None
 
     def begin_step(self, optimizer: Optimizer, weights: Sequence[Tensor]) -> None:
-        "See which optimizer steps, and what the loop has done to the gradients."
+        "Check the optimizer, and compare its gradients with the sample."
         self._has_stepped = True
         if optimizer not in self._steppers and optimizer not in self._wrappers:
             self._judge(optimizer)
@@ -177,11 +173,8 @@ class LoopCheck:
             if factor is None or (factor and not _is_power_of_two(factor / (self._first_factor or factor))):
                 self.against = self.against or _CHANGED
 
-    def report(
-        self,
-        weights: Sequence[Tensor],  # that are trained
-    ) -> dict[str, Any]:
-        "What the others should know: what speaks against gossip, missing gradients, and learning rates."
+    def report(self, weights: Sequence[Tensor]) -> dict[str, Any]:
+        "Return the findings for the other ranks: a reason against gossip, missing gradients, and learning rates."
         is_elsewhere = not self._has_stepped and (not self._has_optimizer or self._has_moved(weights))
         against = self.against or (_ELSEWHERE if is_elsewhere else "")
         missing, self._missing = self._missing, {}
@@ -189,32 +182,28 @@ class LoopCheck:
         return {"against": against, "needs_exact": self.needs_exact, "missing": missing, "rates": rates}
 
     def _has_moved(self, weights: Sequence[Tensor]) -> bool:
-        "Tell whether weights have changed since the last report."
+        "Return whether the weights have changed since the last report."
         before, self._start = self._start, _rows(weights, self.device)
         return before.shape != self._start.shape or not torch.equal(before, self._start)
 
 
 def _name_of(optimizer: Optimizer) -> str:
-    "The class of an optimizer, and whose it is: several packages have an AdamW."
+    "An optimizer's class name with its package, because several packages have an AdamW."
     package = type(optimizer).__module__.partition(".")[0]
     return type(optimizer).__name__ if package == "__main__" else f"{package}'s {type(optimizer).__name__}"
 
 
-def verdict(
-    reports: Sequence[dict[str, Any]],  # of all workers, after the same backward pass
-) -> str:  # empty: gossip fits
-    "What speaks against gossip on any worker."
+def verdict(reports: Sequence[dict[str, Any]]) -> str:
+    "Return a reason against gossip from the reports of all ranks, or an empty string."
     take_turns = any(report["missing"] != reports[0]["missing"] for report in reports)
     return _TURNS if take_turns else next((report["against"] for report in reports if report["against"]), "")
 
 
-def unlike_rates(
-    reports: Sequence[dict[str, Any]],  # of all workers
-) -> str:  # empty: they are alike
-    "A sentence on learning rates that have come apart."
+def unlike_rates(reports: Sequence[dict[str, Any]]) -> str:
+    "Return a warning if the ranks' learning rates have diverged, or an empty string."
     for rank, report in enumerate(reports):
         for first, here in zip(reports[0]["rates"], report["rates"]):
-            if max(first, here) > 1.5 * min(first, here):  # less may come from a step that was left out
+            if max(first, here) > 1.5 * min(first, here):  # a skipped step can explain less
                 return (
                     f"the learning rate is {first:.3g} on worker 0 and {here:.3g} on worker {rank}: each schedules it "
                     "by the loss of its local replica; average that loss over the workers first, or evaluate inside "
@@ -224,7 +213,7 @@ def unlike_rates(
 
 # %% ../../nbs/distributed/loop_check.ipynb #bfb40c7b
 class Cycle:
-    "Backward passes between two steps."
+    "Detects skipped steps by counting the backward passes between steps."
 
     def __init__(self, passes: int = 0, *counts: int) -> None:
         self.passes = passes  # since the last step
@@ -240,108 +229,155 @@ class Cycle:
             self.counts.append(self.passes)
         self.passes = 0
 
-    def forward(self) -> bool:  # whether the step before was left out
-        "Note the begin of a forward pass."
-        is_known = len(self.counts) > 1  # what comes before the first step may be unlike the rest
+    def forward(self) -> bool:  # whether the previous step was skipped
+        "Note the start of a forward pass."
+        is_known = len(self.counts) > 1  # the first step may be atypical
         is_left_out = is_known and self.passes >= median_high(self.counts)
         if is_left_out:
             self.passes = 0
         return is_left_out
 
-# %% ../../nbs/distributed/loop_check.ipynb #e5acb1f2
-_APART = 10  # backward passes between workers
-
-
+# %% ../../nbs/distributed/loop_check.ipynb #979dc65e
 def _reports_after(passes: int) -> bool:
-    "Tell whether workers report after so many backward passes: 1, 2, 4, 8, ..."
     return passes.bit_count() == 1
 
 
+class Reports:
+    "Exchanges the reports of `LoopCheck` between ranks."
+
+    def __init__(self, workers: Workers) -> None:
+        self._workers = workers
+        self.has_ended = False  # True once a rank has run out of batches
+        self.previous: int | None = None  # the backward pass of this rank's latest report
+        self._has_warned = False
+
+    def exchange(self, passes: int, report: dict[str, Any], may_wait: bool) -> list[dict[str, Any]]:
+        "Post a report. Return those of all ranks: the current ones if `may_wait`, else the previous ones, if any."
+        workers, asked, self.previous = self._workers, passes if may_wait else self.previous, passes
+        workers.store.set(f"backward/{passes}/{workers.rank}", json.dumps(report))
+        if asked is None:
+            return []
+        reports = workers.barrier.wait_for("backward()", [f"backward/{asked}/{rank}" for rank in range(workers.size)])
+        self.has_ended = None in reports
+        if self.has_ended:
+            return []
+        if (warning := unlike_rates(reports)) and not self._has_warned and workers.rank == 0:
+            self._has_warned = True
+            logger.warning(warning)
+        return reports
+
+    def end(self, passes: int) -> None:
+        "Post None in place of all later reports, because this rank has run out of batches."
+        if not self.has_ended:
+            self.has_ended = True
+            keys = [f"backward/{2**power}/{self._workers.rank}" for power in range(passes.bit_length(), 40)]
+            self._workers.store.multi_set(keys, ["null"] * len(keys))
+
+# %% ../../nbs/distributed/loop_check.ipynb #e5acb1f2
+class Reducer:
+    "Averages a model's gradients over a machine, over all ranks, or not at all."
+
+    def __init__(self, workers: Workers, module: nn.Module) -> None:
+        self._workers, self._module = workers, module
+        self.mean: GradientMean | None = None
+        self.saved: dict[str, Any] | None = None  # loaded error feedback, kept until the next `build`
+
+    def build(self, params: Sequence[Tensor], compression: str | None) -> None:
+        "Average over all ranks with this compression. With None, average only within a machine that shares a replica."
+        workers, saved = self._workers, self.saved
+        self.reset()
+        if compression:
+            machine = None if compression == "fp32" else workers.find_machine()
+            self.mean = GradientMean(params, workers.process_group, compression=compression, machine=machine)
+            if saved and saved["sizes"] == [p.numel() for p in params]:  # else other parameters are trained now
+                self.mean.load_state_dict(saved["state"])
+        elif workers.machine and workers.machine.group:
+            self.mean = GradientMean(params, workers.machine.group)
+        if self.mean:  # a rank that lacks a gradient sends later, on the other side of SyncBatchNorm's collectives
+            self.mean.overlaps = not any(isinstance(m, nn.SyncBatchNorm) for m in self._module.modules())
+
+    def reset(self, saved: dict[str, Any] | None = None) -> None:
+        "Stop averaging until the next `build`, which resumes from `saved`."
+        if self.mean:
+            self.mean.close()
+        self.mean, self.saved = None, saved
+
+    def state_dict(self) -> dict[str, Any] | None:
+        "Return the error feedback of compressed gradients."
+        if not self.mean:
+            return self.saved
+        with self._workers.communication():
+            return {"sizes": [p.numel() for p in self.mean.params], "state": self.mean.state_dict()}
+
+
+def _share_loss_scale(params: Sequence[Tensor], workers: Workers) -> None:
+    "Rescale the gradients to the loss scale of rank 0. While they gossiped, the ranks had their own overflows."
+    scaler = latest_scaler()
+    first = gather(scaler and scaler.state_dict(), workers.process_group)[0]
+    if scaler and first:
+        for gradient in (p.grad for p in params if p.grad is not None):
+            gradient.mul_(first["scale"] / scaler.get_scale())
+        scaler.load_state_dict(first)
+
+# %% ../../nbs/distributed/loop_check.ipynb #8c900d58
+_APART = 10  # the most backward passes by which ranks are expected to differ
+
+
 class GradientSharing:
-    "The gradients of one model."
+    "Decides whether a model's ranks step with their local gradients, or fall back to All-Reduce."
 
     def __init__(
         self,
-        workers: Workers,  # that train the model
-        minds_noise: bool,  # whether the loop is to learn as with the mean gradient
-        compression: str,  # of weights
-        buffers: Buffers,  # of the model
-        share_weights: Callable[[], None],  # has all workers go on from the same weights
-        check_start: Callable[[], None],  # called by all workers after their first backward pass
+        workers: Workers,
+        minds_noise: bool,  # the wrapper's `correct_noise`
+        compression: str,  # the wrapper's format for weights
+        buffers: Buffers,
+        share_weights: Callable[[], None],  # makes weights and optimizer states equal on all ranks
+        check_start: Callable[[], None],  # called on all ranks after their first backward pass
     ) -> None:
         self.workers, self.minds_noise = workers, minds_noise
-        self.are_averaged = False  # whether all average, as with DDP
-        self.compression = compression if compression in ("fp32", "bf16", "int8") else "int4"  # of gradients, if so
-        self.passes = 0  # backward passes that all workers have made
-        self.cycle = Cycle()
-        self.may_end_early = False  # whether some workers may have fewer batches, as inside `join()`
-        self._is_settled = False  # one had: nothing is compared any more
-        self.are_new = False  # since anybody has looked
-        self.bytes_sent = 0.0  # to average those of all workers
-        self.against = ""  # what speaks against gossip for good
-        self._trusts = False  # any optimizer: the saved state gossiped with one that an earlier release had recognized
+        self.are_averaged = False  # True in the fallback
+        self.against = ""  # the reason for the fallback, once it is permanent
+        self.compression = compression if compression in ("fp32", "bf16", "int8") else "int4"  # in the fallback
+        self.bytes_sent = 0.0  # by the fallback
+        self.passes, self.cycle = 0, Cycle()  # backward passes outside `no_sync()`
+        self.may_end_early = False  # True inside `join()`, where ranks may run out of batches
+        self.are_new = False  # set by each backward pass, and cleared by the noise correction
+        self._trusts = False  # accept any optimizer, because a loaded state has gossiped with it
         self._buffers, self._share_weights, self._check_start = buffers, share_weights, check_start
+        self._reports, self._reducer = Reports(workers), Reducer(workers, buffers.module)
         self._hooks: BackwardPasses | None = None
-        self._mean: GradientMean | None = None
-        self._saved_mean: dict[str, Any] | None = None  # its error feedback, from a state until the next forward pass
-        self._check: LoopCheck | None = None  # from the first backward pass on
-        self._is_watching = False  # what the loop does until the next step
-        self._began, self._passes_before = time.monotonic(), 0  # of this process
-        self._has_told = False  # of learning rates that have come apart
-        self._reported: int | None = None  # the backward pass after which the others were told something
+        self._check: LoopCheck | None = None  # created after the first backward pass
+        self._is_watching = False  # whether the gradients of the next step are checked
+        self._began, self._passes_before = time.monotonic(), 0  # when this process started or resumed
 
     @property
-    def time_to_meet(self) -> float:  # seconds
-        "Time in which the others come to the same place, for they are some steps apart at most."
+    def time_to_meet(self) -> float:
+        "Seconds within which the other ranks should reach this rank's point in the loop."
         passes = self.passes - self._passes_before
         return min(max(1.0, _APART * (time.monotonic() - self._began) / passes), 10.0) if passes else 10.0
 
     @property
     def compares_next(self) -> bool:
-        "True if the workers compare their reports after the next backward pass."
-        return not self._is_settled and _reports_after(self.passes + 1)
+        "True if the ranks compare their reports after the next backward pass."
+        return not self._reports.has_ended and _reports_after(self.passes + 1)
 
-    def should_compare_reports(self) -> bool:
-        "Tell whether the workers compare their reports after this backward pass."
-        return _reports_after(self.passes)
-
-    def before_forward(
-        self,
-        params: Sequence[Tensor],  # that are trained
-        is_synced: bool,  # False: the next backward pass only adds up
-    ) -> None:
-        "Prepare for a backward pass."
+    def before_forward(self, params: Sequence[Tensor], is_synced: bool) -> None:
+        "Hook the trained parameters if they have changed. `is_synced` is False inside `no_sync()`."
         self._is_synced = is_synced
         if self._hooks is None or list(map(id, self._hooks.params)) != list(map(id, params)):
             if self._hooks:
                 self._hooks.close()
             self._hooks = BackwardPasses(params, self._end_backward)
-            self._set_mean(params)
-        if self._mean:
-            self._mean.before_forward(is_synced)
-
-    def _set_mean(self, params: Sequence[Tensor]) -> None:
-        "Have those average who are to."
-        if self._mean:
-            self._mean.close()
-        workers, saved, self._saved_mean = self.workers, self._saved_mean, None
-        if self.are_averaged:
-            machine = None if self.compression == "fp32" else workers.find_machine()
-            self._mean = GradientMean(params, workers.process_group, compression=self.compression, machine=machine)
-            if saved and saved["sizes"] == [p.numel() for p in params]:  # else other weights are trained from now on
-                self._mean.load_state_dict(saved["state"])
-        else:
-            group = workers.machine.group if workers.machine else None
-            self._mean = GradientMean(params, group) if group else None
-        if self._mean:  # a rank that lacks a gradient sends later, on the other side of SyncBatchNorm's collectives
-            self._mean.overlaps = not any(isinstance(m, nn.SyncBatchNorm) for m in self._buffers.module.modules())
+            self._reducer.build(params, self.compression if self.are_averaged else None)
+        if self._reducer.mean:
+            self._reducer.mean.before_forward(is_synced)
 
     def _end_backward(self) -> None:
-        "Count a backward pass, and look at its gradients."
+        "Count a backward pass, check its gradients, and compare reports if they are due."
         self.are_new = True
         if self._hooks is None:
             return
-        params = self._hooks.params
         if not self._is_synced:
             if self._check:
                 self._check.forget_gradients()
@@ -349,108 +385,87 @@ class GradientSharing:
         self.passes += 1
         self.cycle.backward()
         if self._check is None:
-            self._check = LoopCheck(params, self.minds_noise, self._trusts)
+            self._check = LoopCheck(self._hooks.params, self.minds_noise, self._trusts)
         is_watched = not self.against and (self.passes < 4 or _reports_after(self.passes + 1))  # 1, 2, 3, 7, 15, ...
         if is_watched:
             self._check.note_missing(self.passes, self._hooks.missing)
-        if self.should_compare_reports():
-            self._agree(self._check, params)
+        if _reports_after(self.passes):
+            self._decide(self._check, self._hooks.params)
             self._buffers.exchange(self.passes, is_due=True)
-        if self.are_averaged and self._mean:
-            self.bytes_sent += self._mean.bytes
+        if self.are_averaged and self._reducer.mean:
+            self.bytes_sent += self._reducer.mean.bytes
         self._buffers.broadcast() if self.are_averaged else self._buffers.note()
         self._is_watching = (self._is_watching or is_watched) and not self.against
         self.note_gradients()
 
-    def _agree(self, check: LoopCheck, params: Sequence[Tensor]) -> None:
-        "Decide with the others who averages gradients."
-        if self._is_settled or self.against:
+    def _decide(self, check: LoopCheck, params: Sequence[Tensor]) -> None:
+        "Enter or leave the fallback. All ranks see the same reports, so they decide alike."
+        if self._reports.has_ended or self.against:
             return
-        asked = self.passes if self.are_averaged or self.may_end_early or self.passes == 1 else self._reported
-        self._reported = self.passes
-        reports = self.workers.compare(self.passes, check.report(params), asked)
-        self._is_settled = None in reports
-        if not reports or self._is_settled:
+        may_wait = self.are_averaged or self.may_end_early or self.passes == 1
+        if not (reports := self._reports.exchange(self.passes, check.report(params), may_wait)):
             return
         if self.passes == 1:
             self._check_start()
-        if (apart := unlike_rates(reports)) and not self._has_told and self.workers.rank == 0:
-            self._has_told = True
-            logger.warning(apart)
         against = verdict(reports)
         if against and not self.are_averaged:
             self._fall_back(params, any(report["needs_exact"] for report in reports))
         elif self.are_averaged and not against:
             self.are_averaged = False
-            self._set_mean(params)
+            self._reducer.build(params, None)
         if against and (against != _ELSEWHERE or self.passes > 2):
             self.against = against
-            self._tell(against)
+            self._warn(against)
 
     def _fall_back(self, params: Sequence[Tensor], needs_exact: bool) -> None:
-        "Keep one model from now on, and average the gradients of this backward pass."
+        "Make the replicas equal, and average the gradients of this backward pass."
         self.are_averaged, self.compression = True, "fp32" if needs_exact else self.compression
         with self.workers.communication():
             self._share_weights()
-            self._share_loss_scale(params)
-            self._set_mean(params)
-            assert self._mean
-            self._mean.average()
+            _share_loss_scale(params, self.workers)
+            self._reducer.build(params, self.compression)
+            assert self._reducer.mean
+            self._reducer.mean.average()
 
-    def _tell(self, reason: str) -> None:
+    def _warn(self, reason: str) -> None:
         if self.workers.rank == 0:
             logger.warning(f"falling back to All-Reduce with {self.compression} gradients: {reason}")
 
-    def _share_loss_scale(self, params: Sequence[Tensor]) -> None:
-        "Take the loss scale of rank 0, before gradients are averaged: until now each worker had its own overflows."
-        scaler = latest_scaler()
-        first = gather(scaler and scaler.state_dict(), self.workers.process_group)[0]
-        if scaler and first:
-            for gradient in (p.grad for p in params if p.grad is not None):
-                gradient.mul_(first["scale"] / scaler.get_scale())
-            scaler.load_state_dict(first)
-
     def note_gradients(self) -> None:
-        "Remember gradients as backward(), or `clip_grad_norm_`, has left them, if the next step is watched."
+        "Sample the gradients after `backward()` or `clip_grad_norm_`, if the next step is checked."
         if self._is_watching and self._check and self._hooks:
             self._check.keep_gradients(self._hooks.params)
 
     def begin_step(self, optimizer: Optimizer) -> None:
-        "See what an optimizer is given, also one inside another."
+        "Check an optimizer and its gradients before its step. Call it for wrappers and inner optimizers alike."
         if not (self._check and self._hooks):
             return
         self._check.begin_step(optimizer, self._hooks.params)
         self._is_watching = False
-        if self.are_averaged and self.compression != "fp32" and _is_a(optimizer, "LBFGS"):  # on all workers alike
+        if self.are_averaged and self.compression != "fp32" and _is_a(optimizer, "LBFGS"):  # the same on all ranks
             self.compression = "fp32"
-            self._set_mean(self._hooks.params)
-            self._tell(f"{_name_of(optimizer)} needs exact gradients")
+            self._reducer.build(self._hooks.params, self.compression)
+            self._warn(f"{_name_of(optimizer)} needs exact gradients")
 
     def suit(self, optimizer: Optimizer) -> bool:
-        "Tell whether an optimizer's squared gradients may be corrected."
+        "Return whether the noise correction may change this optimizer's second moment."
         return self._trusts or fits(optimizer)
 
     def end_early(self) -> None:
-        "Let the others go on without this worker's reports."
-        if not self._is_settled:
-            self._is_settled = True
-            self.workers.stop_comparing(self.passes)
+        "Let the other ranks continue without this rank's reports."
+        self._reports.end(self.passes)
 
     def average_zeros(self) -> None:
-        "Take part in an average without a gradient of one's own."
-        if self._mean:
-            for p in self._mean.params:
+        "Contribute zeros to the other ranks' average, after running out of batches."
+        if mean := self._reducer.mean:
+            for p in mean.params:
                 p.grad = None
             with self.workers.communication():
-                self._mean.average()
+                mean.average()
                 self._buffers.broadcast()
 
     def state_dict(self) -> dict[str, Any]:
-        "What was decided so far, and the error feedback of rounded gradients."
-        mean = self._saved_mean
-        if self.are_averaged and self._mean:
-            with self.workers.communication():
-                mean = {"sizes": [p.numel() for p in self._mean.params], "state": self._mean.state_dict()}
+        "Return the decision so far, and the fallback's error feedback."
         return {
             "passes": self.passes,
             "are_averaged": self.are_averaged,
@@ -458,23 +473,21 @@ class GradientSharing:
             "cycle": [self.cycle.passes, *self.cycle.counts],
             "trusts": self._trusts,
             "compression": self.compression,
-            "mean": mean,
+            "mean": self._reducer.state_dict() if self.are_averaged else self._reducer.saved,
         }
 
-    def load_state_dict(
-        self,
-        state: dict[str, Any] | None,  # by `state_dict`; None: of a training that gossips
-    ) -> None:
-        "Go on from a saved state. All workers call it together."
+    def load_state_dict(self, state: dict[str, Any] | None) -> None:
+        "Resume on all ranks. Gossip states of early releases have no such entry, and pass None."
         state = state or {"passes": 1, "are_averaged": False, "against": ""}
         self.passes, self.are_averaged, self.against = state["passes"], state["are_averaged"], state["against"]
         self._trusts = state.get("trusts", self.passes > 0 and not self.are_averaged)
         if self.are_averaged:
             self.compression = state.get("compression", "fp32")
             if self.compression != "fp32":
-                self.workers.find_machine()  # now, for one worker may make the next forward pass alone
-        for hooks in filter(None, (self._hooks, self._mean)):
-            hooks.close()
-        self._check = self._hooks = self._mean = self._reported = None
-        self._saved_mean, self._began, self._passes_before = state.get("mean"), time.monotonic(), self.passes
+                self.workers.find_machine()  # a collective, and one rank may make the next forward pass alone
+        if self._hooks:
+            self._hooks.close()
+        self._reducer.reset(state.get("mean"))
+        self._check = self._hooks = self._reports.previous = None
+        self._began, self._passes_before = time.monotonic(), self.passes
         self.cycle = Cycle(*state.get("cycle", ()))

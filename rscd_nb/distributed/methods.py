@@ -33,9 +33,9 @@ from ..methods import METHODS as _TABLE
 from ..methods import OTHER_NAMES
 from ..torch_patches import loss_scale, timeout_of, watch_scalers, with_orthogonalize, without_gpu
 
-# %% ../../nbs/distributed/methods.ipynb #3daa3078
+# %% ../../nbs/distributed/methods.ipynb #68456a88
 def _orthogonalize(orthogonalize: Callable, matrices: Tensor, epsilon: float) -> None:
-    "As torch's, with unit vectors in place of a matrix of zeros."
+    "Orthogonalize as torch does, after replacing a matrix of zeros with unit vectors."
     units = torch.eye(*matrices.shape[1:], dtype=matrices.dtype, device=matrices.device)
     orthogonalize(matrices.copy_(matrices.where(matrices.any(), units)), epsilon)
 
@@ -52,11 +52,8 @@ class PowerSGD(PowerSGDState):
         self.scales: dict[int, Tensor | None] = {}
 
 
-def powersgd_hook(
-    state: PowerSGD,  # of the compression
-    bucket: dist.GradBucket,  # gradients to average
-) -> torch.futures.Future[torch.Tensor]:
-    "torch's `powerSGD_hook` for gradients on any device, at any loss scale. It never waits to learn of an overflow."
+def powersgd_hook(state: PowerSGD, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:
+    "torch's `powerSGD_hook` for any device and loss scale. It handles overflows without synchronizing the device."
     gradient, k, scale = bucket.buffer(), bucket.index(), loss_scale()
     error, before, state.scales[k] = state.error_dict.get(k), state.scales.get(k), scale
     if error is not None and not (scale is None and before is None):
@@ -81,11 +78,11 @@ def powersgd_hook(
 
 def register_powersgd(
     model: DistributedDataParallel,  # without a communication hook
-    rank: int,  # of the factors
-    plain_passes: int = 0,  # with uncompressed gradients, after the two that torch needs
-    seed: int = 0,  # of the first factors
+    rank: int,  # rank of the approximation
+    plain_passes: int = 0,  # uncompressed backward passes, in addition to the two that torch needs
+    seed: int = 0,  # for the initial factors
 ) -> PowerSGD:
-    "Have a model compress its gradients by PowerSGD."
+    "Register PowerSGD as the model's communication hook."
     state = PowerSGD(
         model.process_group,
         matrix_approximation_rank=rank,
@@ -96,19 +93,14 @@ def register_powersgd(
     model.register_comm_hook(state, powersgd_hook)
     return state
 
-# %% ../../nbs/distributed/methods.ipynb #0a7cfa95
-def ring_factor(
-    n: int,  # workers
-) -> float:
+# %% ../../nbs/distributed/methods.ipynb #3daa3078
+def ring_factor(n: int) -> float:
     "Bytes sent per worker, in message sizes: 2(n-1)/n for ring All-Reduce, 1 for a pair."
     return 2 * (n - 1) / n
 
 
-def powersgd_bytes(
-    shapes: list[torch.Size],  # of the parameters
-    rank: int,  # of the approximation
-) -> int:  # of a message
-    "Size of a step's factors: two thin ones for each matrix that they halve, by the rule of torch's hook; else it all."
+def powersgd_bytes(shapes: list[torch.Size], rank: int) -> int:
+    "Bytes of one step's message. As in torch's hook, a tensor is factored only if that at least halves it."
     total = 0
     for shape in shapes:
         rows, columns = shape[0], shape.numel() // shape[0]
@@ -119,12 +111,12 @@ def powersgd_bytes(
 # %% ../../nbs/distributed/methods.ipynb #e65d9547
 @dataclass(frozen=True)
 class Method:
-    "A way to train one model with several workers."
+    "A data-parallel training method."
 
-    label: str  # in sentences and tables
-    options: tuple[str, ...] = ()  # that `rscd run` takes for it
-    wrapper: type[GossipDataParallel] | None = None  # None: DDP, with which all workers keep one model
-    defaults: dict[str, Any] = field(default_factory=dict)  # of the wrapper
+    label: str  # its name in messages and tables
+    options: tuple[str, ...] = ()  # the options that `rscd run` accepts for it
+    wrapper: type[GossipDataParallel] | None = None  # None: torch's DDP
+    defaults: dict[str, Any] = field(default_factory=dict)  # the wrapper's default options
 
 
 _WRAPPERS = {"": None, "GossipDataParallel": GossipDataParallel, "DiLoCoDataParallel": DiLoCoDataParallel}
@@ -133,23 +125,20 @@ POWERSGD_RANK = _TABLE["powersgd"].settings["wire_rank"]
 
 
 def find_method(name: str) -> Method:  # raises UserError
-    "The method of a name."
+    "Look up a method by name."
     if name not in METHODS:
         raise UserError(f"there is no method {name!r}; choose among {', '.join(sorted(METHODS))}.")
     return METHODS[name]
 
 
 _FORMATS = ("bf16", "fp32", "int8", "int4")  # between machines
-HIERARCHICAL_BUCKET_MB = 2  # a slow link is to be busy early, and little is to be left when the backward pass ends
+HIERARCHICAL_BUCKET_MB = 2  # small, so that a slow link starts early and has little left after the backward pass
 
 
-def ddp_arguments(
-    method: str,  # one without a wrapper
-    given: Mapping[str, Any] | None = None,  # the script's own keyword arguments of DDP
-) -> dict[str, Any]:
-    "What DistributedDataParallel must be given."
+def ddp_arguments(method: str, given: Mapping[str, Any] | None = None) -> dict[str, Any]:
+    "Return the arguments of DDP that an All-Reduce method requires, in addition to those `given` by the script."
     if method == "powersgd":
-        return {"bucket_cap_mb": 2**20}  # under gloo the messages of several buckets would meet each other
+        return {"bucket_cap_mb": 2**20}  # with gloo, the messages of several buckets would get mixed up
     if method != "ddp-machines":
         return {}
     has_size = any((given or {}).get(name) is not None for name in ("bucket_cap_mb", "bucket_cap_mb_list"))
@@ -161,7 +150,7 @@ def use_hierarchical(
     model: DistributedDataParallel,  # without a communication hook
     compression: str,  # between machines
     segment: int | None = None,  # as for `HierarchicalAllReduce`
-) -> float:  # bytes of a backward pass
+) -> float:  # bytes sent per backward pass
     "Register hierarchical All-Reduce. In a subgroup each worker counts as a machine; one machine compresses nothing."
     if compression not in _FORMATS:
         raise UserError(f"compression {compression} is not supported by ddp-machines; choose {', '.join(_FORMATS)}.")
@@ -175,12 +164,12 @@ def use_hierarchical(
 
 
 def use_method(
-    model: DistributedDataParallel,  # made with `ddp_arguments`
-    method: str,  # one without a wrapper
-    compression: str = "bf16",  # of ddp-machines: fp32, bf16, int8 or int4
-    compression_rank: int = POWERSGD_RANK,  # of powersgd's factors
+    model: DistributedDataParallel,  # created with `ddp_arguments`
+    method: str,  # ddp, ddp-machines or powersgd
+    compression: str = "bf16",  # for ddp-machines: fp32, bf16, int8 or int4
+    compression_rank: int = POWERSGD_RANK,  # for powersgd
 ) -> None:  # raises UserError
-    "Have a model average its gradients by a method. All workers call it together."
+    "Register the method's communication hook. Call it on all ranks."
     keep_group(model.process_group)
     trained = trained_parameters(model.module)
     if method == "ddp-machines":
@@ -206,7 +195,7 @@ _OF_DILOCO = _OF_WRAPPERS | _OF_STREAMS | {"fragments"}
 
 
 def _options_of(method: str) -> set[str]:
-    "What `parallelize` takes for a method: its own options, and DDP's arguments."
+    "The keywords that `parallelize` accepts for a method: its own options, and DDP's arguments."
     found = METHODS[method]
     if found.wrapper is DiLoCoDataParallel:
         return (_OF_DDP | _OF_DILOCO) - ONLY_GOSSIP
@@ -215,9 +204,9 @@ def _options_of(method: str) -> set[str]:
     one_bucket = {"bucket_cap_mb", "bucket_cap_mb_list"} if method == "powersgd" else set()
     return (_OF_DDP | {*found.options}) - one_bucket
 
-# %% ../../nbs/distributed/methods.ipynb #adc21e71
+
 def check_auto(method: str, options: Mapping[str, Any]) -> bool:  # raises UserError
-    "Tell whether options ask for the automatic schedule, and refuse it for a method without one."
+    "Return whether the options select the automatic schedule. Raises if the method has none."
     is_auto = options.get("sync_every") == "auto"
     if is_auto and method not in ("gossip", "diloco"):
         raise UserError(f"sync_every auto is for gossip and diloco, not for {method}; give a number of steps.")

@@ -11,6 +11,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager, suppress
+from functools import cached_property
 from typing import Any
 
 import torch
@@ -28,175 +29,63 @@ from .topology import Topology
 from .transport import Exchange, Machine, MachineExchange, MemoryExchange, count_workers
 
 # %% ../../nbs/distributed/workers.ipynb #13fb442b
-class Workers:
-    "The processes that train a model together."
+class Barrier:
+    "A barrier that checks that all ranks make the same call, and names the missing ranks when it times out."
 
-    def __init__(self, process_group: dist.ProcessGroup, device: torch.device, timeout: float) -> None:
-        rank, size = dist.get_rank(process_group), dist.get_world_size(process_group)
-        self._set(World(rank, size, rank, size, device), timeout, process_group)
-        Workers._count[process_group.group_name] += 1
-        self._number, self._meetings = Workers._count[process_group.group_name], 0
-        self._restarts = 0  # from a saved state, after which backward passes are counted again
+    def __init__(self, store: dist.Store, group_store: dist.Store, world: World, timeout: float) -> None:
+        self._store, self._group_store, self._world, self._timeout = store, group_store, world, timeout
+        self._meetings = 0
 
-    seconds_in_vain = 0.0  # in which this process has waited for others that do not evaluate
-    _count: Counter[str] = Counter()  # of these objects by process group, the same in all its processes
-
-    @classmethod
-    def of(cls, world: World, timeout: float) -> "Workers":
-        "All workers of a run, which may be virtual ones."
-        workers = cls.__new__(cls)
-        workers._set(world, timeout, None)
-        return workers
-
-    def _set(self, world: World, timeout: float, process_group: Any) -> None:
-        self.world, self.timeout, self.process_group = world, timeout, process_group
-        self.rank, self.size, self.device = world.rank, world.size, world.device
-        self.machine: Machine | None = None  # if machines gossip, and not each worker for itself
-        self.places: list[Any] = []  # the `whereabouts` of each worker, once they have met
-        self._found_machine: Machine | None = None
-
-    def join_machine(
-        self,
-        sizes: tuple[int, ...],  # workers of each machine
-    ) -> Machine:
-        "Have machines gossip in place of workers. All workers call it together."
-        self.machine = Machine(sizes, self.rank, self.device, self.timeout)
-        return self.machine
-
-    def find_machine(self) -> Machine | None:  # None: each worker counts as a machine
-        "This worker's machine for hierarchical All-Reduce, also if workers gossip. All workers call it together."
-        if not (self.machine or self._found_machine) and self.size == dist.get_world_size():
-            with suppress(UserError):  # ranks are not numbered machine by machine
-                if 1 < len(sizes := count_workers(self.places)) < self.size:
-                    self._found_machine = Machine(sizes, self.rank, self.device, self.timeout)
-        return self.machine or self._found_machine
-
-    def open_exchange(
-        self,
-        topology: Topology,  # of the models
-        channels: int,  # exchanges that may be pending at the same time
-    ) -> Exchange | MemoryExchange:
-        "The transport between the models."
-        if self.machine:
-            return MachineExchange(topology, self.machine, channels)
-        if self.size == 1 or self.world.mailbox is not None:
-            return MemoryExchange(self.world)
-        return Exchange(topology, self.world, self.timeout, channels, self.process_group)
-
-    @property
-    def models(self) -> int:
-        "Number of models that gossip: the workers of a machine may share one."
-        return len(self.machine.sizes) if self.machine else self.size
-
-    @property
-    def model_rank(self) -> int:
-        "Of this worker's model among them."
-        return self.machine.model_rank if self.machine else self.rank
-
-    @property
-    def _store(self) -> dist.Store:
-        "The store of the process group's members."
-        return dist.PrefixStore("gossip", self.process_group.get_group_store())
-
-    @property
-    def store(self) -> dist.Store:
-        "What they write down about this model."
-        return dist.PrefixStore(f"model-{self._number}", self._store)
-
-    def meet(
-        self,
-        call: str,  # that all make, as the user writes it
-        mine: Any = None,  # to show the others; JSON
-        meanwhile: Callable[[], None] | None = None,  # work that the others may need in order to come
-    ) -> list[Any]:  # what each has brought; raises UserError
-        "Wait until all workers have come to the same call."
-        if self.size == 1:
-            return [mine]
+    def meet(self, call: str, mine: Any, meanwhile: Callable[[], None] | None) -> list[Any]:
+        "Post `mine`, run `meanwhile`, and wait for the values of all ranks."
         self._meetings += 1
-        store: Any = self.store
-        keys = [f"meeting-{self._meetings}/{rank}" for rank in range(self.size)]
-        store.set(keys[self.rank], json.dumps([call, mine]))
+        keys = [f"meeting-{self._meetings}/{rank}" for rank in range(self._world.size)]
+        self._store.set(keys[self._world.rank], json.dumps([call, mine]))
         if meanwhile:
             meanwhile()
-        self._await(call, store, keys)
-        store.delete_key(f"meeting-{self._meetings - 1}/{self.rank}")  # all have read it
-        calls, brought = zip(*(json.loads(value) for value in store.multi_get(keys)))
+        calls, values = zip(*self.wait_for(call, keys))
+        self._store.delete_key(f"meeting-{self._meetings - 1}/{self._world.rank}")  # all ranks have read it
         for rank, other in enumerate(calls):
             if other != calls[0]:
                 where = f"worker 0 called {calls[0]}, but worker {rank} called {other}"
                 raise UserError(f"{where}; all workers must make these calls in the same order.")
-        return list(brought)
+        return list(values)
 
-    def _await(self, call: str, store: dist.Store, keys: list[str]) -> None:  # a key for each worker
-        "Wait until all workers have written what a call of theirs writes."
-        wait, pause = split_timeout(self.timeout)[0].total_seconds(), 0.0005
+    def wait_for(self, call: str, keys: list[str]) -> list[Any]:
+        "Wait until each rank has set its key, and return the decoded JSON values."
+        wait, pause = split_timeout(self._timeout)[0].total_seconds(), 0.0005
         end = time.monotonic() + wait
-        while not store.check(keys):
+        while not self._store.check(keys):
             if time.monotonic() > end:
-                raise self._not_come(call, [rank for rank, key in enumerate(keys) if not store.check([key])], wait)
+                missing = [str(rank) for rank, key in enumerate(keys) if not self._store.check([key])]
+                message = (
+                    f"{call} timed out after {wait:.0f} s waiting for worker{'s' * (len(missing) > 1)} "
+                    f"{', '.join(missing)}: all workers must make this call, so it cannot be inside `if rank == 0:`. "
+                    "If they were only slow, raise timeout."
+                )
+                self._group_store.compare_set("verdict", "", message)  # ranks that wait for a tensor report it too
+                raise PeerSilent(message)
             time.sleep(pause)
             pause = min(2 * pause, 0.05)
+        return [json.loads(value) for value in self._store.multi_get(keys)]
 
-    def _not_come(self, call: str, missing: list[int], wait: float) -> PeerSilent:
-        "The sentence for workers that did not come to a call, which others that wait for a message will say, too."
-        who = f"worker{'s' * (len(missing) > 1)} {', '.join(map(str, missing))}"
-        why = "all workers must make this call, so it cannot be inside `if rank == 0:`"
-        sentence = (
-            f"{call} timed out after {wait:.0f} s waiting for {who}: {why}. If they were only slow, raise timeout."
-        )
-        self._store.compare_set("verdict", "", sentence)
-        return PeerSilent(sentence)
+# %% ../../nbs/distributed/workers.ipynb #1b2bbb5e
+class RollCall:
+    "Finds out whether all ranks start an optional call, such as an evaluation, at the same point of training."
 
-    def check_alike(
-        self,
-        call: str,  # that all make, as the user writes it
-        mine: dict[str, Any] | str,  # what must be the same on all workers, or the sentence of a mistake
-    ) -> None:  # raises UserError on all workers, or on none
-        "Compare the workers."
-        self.meet(call)
-        workers = gather(mine, self.process_group)
-        for found in workers:
-            if isinstance(found, str):
-                raise UserError(found)
-        for rank, other in enumerate(workers):
-            for key in [*workers[0], *other]:
-                first, here = (found.get(key, "missing") for found in (workers[0], other))
-                if first != here:
-                    difference = f"{key} is {first} on worker 0 but {here} on worker {rank}"
-                    raise UserError(f"{difference}; it must be the same on all workers.")
+    def __init__(self, store: dist.Store, world: World) -> None:
+        self._store, self._world = store, world
+        self._restarts = 0  # a loaded state counts backward passes anew, so it needs new keys
 
-    def compare(
-        self,
-        number: int,  # of backward passes that this worker has made
-        mine: Any,  # to show the others; JSON
-        asked: int | None,  # the number of passes after which the answers were given; None: ask nothing
-    ) -> list[Any]:  # of each worker
-        "Compare what workers have seen. Who asks for an earlier number waits for nobody who is a step behind."
-        store: Any = dist.PrefixStore("backward", self.store)
-        store.set(f"{number}/{self.rank}", json.dumps(mine))
-        if asked is None:
-            return []
-        keys = [f"{asked}/{rank}" for rank in range(self.size)]
-        self._await("backward()", store, keys)
-        return [json.loads(value) for value in store.multi_get(keys)]
+    def _announce(self, what: str, now: int, how: Any = None) -> dist.Store:
+        store = dist.PrefixStore(f"{what}-{self._restarts}", self._store)
+        store.set(str(self._world.rank), json.dumps([now, how]))
+        return store
 
-    def stop_comparing(self, number: int) -> None:
-        "Answer None to all comparisons after so many backward passes: this worker has no batch left."
-        store: Any = dist.PrefixStore("backward", self.store)
-        keys = [f"{2**power}/{self.rank}" for power in range(number.bit_length(), 40)]
-        store.multi_set(keys, ["null"] * len(keys))
-
-    def all_ranks_reached(
-        self,
-        what: str,  # that this worker begins to do
-        now: int,  # when, in backward passes
-        before: int,  # when it did so last; 0: never
-        wait: float,  # seconds for the others to come
-        how: Any = None,  # what else must be the same; JSON
-    ) -> bool:  # the same on all that ask
-        "Tell whether all workers begin to do the same. One that is alone waits for some seconds, the first time only."
-        store: Any = self._announce(what, now, how)
-        keys, began = [str(rank) for rank in range(self.size)], time.monotonic()
+    def take(self, what: str, now: int, before: int, wait: float, how: Any = None) -> bool:
+        "Return whether all ranks announce `now` and `how`. Do not wait for ranks that also missed the call `before`."
+        store = self._announce(what, now, how)
+        keys, began = [str(rank) for rank in range(self._world.size)], time.monotonic()
         while True:
             latest = list(map(json.loads, store.multi_get(keys))) if store.check(keys) else [[0, None]]
             times = {when for when, _ in latest}
@@ -204,97 +93,19 @@ class Workers:
             if min(times) >= now or not may_come or time.monotonic() > began + wait:
                 break
             time.sleep(0.001)
-        are_here = all(theirs == [now, how] for theirs in latest)
-        Workers.seconds_in_vain += 0 if are_here else time.monotonic() - began
-        decision = ""  # the first answer counts for all: one may have given up just before the last has come
+        are_here, decision = all(theirs == [now, how] for theirs in latest), ""
         while not decision or json.loads(decision)[0] < now:
             decision = store.compare_set("together", decision, json.dumps([now, are_here])).decode()
         return json.loads(decision) == [now, True]
 
-    def _announce(self, what: str, now: int, how: Any = None) -> dist.Store:  # with one key for each worker
-        store = dist.PrefixStore(f"{what}-{self._restarts}", self.store)
-        store.set(str(self.rank), json.dumps([now, how]))
-        return store
-
     def restart(self, what: str, before: int) -> None:
-        "Have `all_ranks_reached` resume from a saved state, whose latest call came after so many passes."
+        "Resume from a saved state, in which the latest call came after `before` backward passes."
         self._restarts += 1
         self._announce(what, before)
 
-    @property
-    def are_connected(self) -> bool:
-        "False once the process group is destroyed."
-        try:
-            return bool(dist.get_backend(self.process_group))
-        except ValueError:
-            return False
-
-    @contextmanager
-    def communication(self) -> Generator[None]:
-        "Exchange tensors, outside of whatever a forward pass has turned on."
-        exactly = torch.autocast(self.device.type, enabled=False)
-        try:
-            with torch.inference_mode(False), torch.no_grad(), exactly, on_device(self.device):
-                yield
-        except RuntimeError as e:
-            if self.process_group is None:  # a run's own process group names the cause
-                raise
-            store = self._store
-            heartbeat = Heartbeat(self.world, store, self.timeout)  # never begun: it would end the user's process
-            why = why_no_message(e, store, self.world, *split_timeout(self.timeout), heartbeat)
-            if why is None:
-                raise
-            sentence = str(why)
-            if isinstance(why, PeerSilent) and "no answer" in sentence:
-                sentence += (
-                    " If it had fewer batches than the others, train inside `with model.join():`. If it stopped early "
-                    "on the loss of its local replica, average that loss over the workers first (dist.all_reduce)."
-                )
-            raise type(why)(sentence) from e
-
-    def have_same(self, tensors: Sequence[Tensor]) -> bool:
-        "Tell whether tensors have the same bits on all workers."
-        return not any(differing(tensors, self.process_group))
-
-    def synchronize(
-        self,
-        tensors: Sequence[Tensor],  # overwritten on all workers but one
-        rank: int = 0,  # of that one
-    ) -> None:
-        "Give all workers the tensors of one. Those that all have are not sent."
-        for tensor, differs in zip(tensors, differing(tensors, self.process_group)):
-            if differs:
-                self.broadcast(tensor, rank)
-
-    def broadcast(
-        self,
-        tensor: Tensor,  # overwritten on all workers but one
-        rank: int = 0,  # of that one
-    ) -> None:
-        "Give all workers the tensor of one."
-        sent = tensor.detach().contiguous()
-        dist.broadcast(sent, dist.get_global_rank(self.process_group, rank), group=self.process_group)
-        tensor.copy_(sent)
-
-    def average(self, tensors: list[Tensor]) -> None:
-        "Replace tensors by their mean over the workers."
-        average_(tensors, self.process_group)
-
-    def share_states(
-        self,
-        optimizers: dict[str, Optimizer],  # by a name that is the same on all workers
-        weights: dict[str, Tensor],  # whose states are shared, by name
-    ) -> None:
-        "Give all workers the states and settings of the first one's optimizers."
-        sent = [{name: _state_of(each, weights) for name, each in optimizers.items()} if self.rank == 0 else None]
-        dist.broadcast_object_list(sent, dist.get_global_rank(self.process_group, 0), group=self.process_group)
-        if self.rank and sent[0]:
-            for name in sent[0].keys() & optimizers.keys():
-                _take_state(optimizers[name], weights, sent[0][name], self.device)
-
-# %% ../../nbs/distributed/workers.ipynb #c2e9e406
+# %% ../../nbs/distributed/workers.ipynb #479910c2
 def _state_of(optimizer: Optimizer, weights: dict[str, Tensor]) -> dict[str, Any]:
-    "An optimizer's settings, and its state of some weights. A sharded one has no `state_dict` to ask for."
+    "Return an optimizer's hyperparameters and its state of `weights`. A sharded one has no usable `state_dict`."
     states = {name: optimizer.state[p] for name, p in weights.items() if p in optimizer.state}
     settings = [{name: value for name, value in group.items() if name != "params"} for group in optimizer.param_groups]
     values = {"state": states, "settings": settings}
@@ -314,3 +125,171 @@ def _take_state(optimizer: Optimizer, weights: dict[str, Tensor], saved: dict[st
             optimizer.state[p] = values["state"][name]
     for group, settings in zip(optimizer.param_groups, values["settings"]):
         group.update(settings)
+
+# %% ../../nbs/distributed/workers.ipynb #5721e384
+class Workers:
+    "The ranks that train a model together: their machines, their store and their collectives."
+
+    seconds_in_vain = 0.0  # that this process has waited for ranks that skipped an optional call
+    _count: Counter[str] = Counter()  # instances per process group, which gives each model the same number on all ranks
+
+    def __init__(self, process_group: dist.ProcessGroup, device: torch.device, timeout: float) -> None:
+        rank, size = dist.get_rank(process_group), dist.get_world_size(process_group)
+        self._set(World(rank, size, rank, size, device), timeout, process_group)
+        Workers._count[process_group.group_name] += 1
+        self._number = Workers._count[process_group.group_name]
+
+    @classmethod
+    def of(cls, world: World, timeout: float) -> "Workers":
+        "Return the workers of a configured run, which may be simulated and have no store."
+        workers = cls.__new__(cls)
+        workers._set(world, timeout, None)
+        return workers
+
+    def _set(self, world: World, timeout: float, process_group: Any) -> None:
+        self.world, self.timeout, self.process_group = world, timeout, process_group
+        self.rank, self.size, self.device = world.rank, world.size, world.device
+        self.machine: Machine | None = None  # set if machines gossip, instead of single workers
+        self.places: list[Any] = []  # the `whereabouts` of each rank
+        self._found_machine: Machine | None = None
+
+    def join_machine(self, sizes: tuple[int, ...]) -> Machine:
+        "Gossip between machines, which have these numbers of workers. Call it on all ranks."
+        self.machine = Machine(sizes, self.rank, self.device, self.timeout)
+        return self.machine
+
+    def find_machine(self) -> Machine | None:
+        "Return the machine for hierarchical All-Reduce, or None if each rank counts as one. Call it on all ranks."
+        if not (self.machine or self._found_machine) and self.size == dist.get_world_size():
+            with suppress(UserError):  # ranks are not numbered machine by machine
+                if 1 < len(sizes := count_workers(self.places)) < self.size:
+                    self._found_machine = Machine(sizes, self.rank, self.device, self.timeout)
+        return self.machine or self._found_machine
+
+    def open_exchange(self, topology: Topology, channels: int) -> Exchange | MemoryExchange:
+        "Open the transport between replicas, for up to `channels` pending exchanges."
+        if self.machine:
+            return MachineExchange(topology, self.machine, channels)
+        if self.size == 1 or self.world.mailbox is not None:
+            return MemoryExchange(self.world)
+        return Exchange(topology, self.world, self.timeout, channels, self.process_group)
+
+    @property
+    def models(self) -> int:
+        "The number of replicas that gossip. The workers of a machine may share one."
+        return len(self.machine.sizes) if self.machine else self.size
+
+    @property
+    def model_rank(self) -> int:
+        "The index of this worker's replica."
+        return self.machine.model_rank if self.machine else self.rank
+
+    @property
+    def _group_store(self) -> dist.Store:
+        return dist.PrefixStore("gossip", self.process_group.get_group_store())
+
+    @property
+    def store(self) -> dist.Store:
+        "This model's part of the process group's store."
+        return dist.PrefixStore(f"model-{self._number}", self._group_store)
+
+    @cached_property
+    def barrier(self) -> Barrier:
+        return Barrier(self.store, self._group_store, self.world, self.timeout)
+
+    @cached_property
+    def _roll_call(self) -> RollCall:
+        return RollCall(self.store, self.world)
+
+    def meet(
+        self,
+        call: str,  # as the user writes it, for error messages
+        mine: Any = None,  # JSON-serializable
+        meanwhile: Callable[[], None] | None = None,  # work that other ranks may need in order to arrive
+    ) -> list[Any]:
+        "Wait until all ranks reach the same call, and return `mine` of each."
+        return self.barrier.meet(call, mine, meanwhile) if self.size > 1 else [mine]
+
+    def all_ranks_reached(self, what: str, now: int, before: int, wait: float, how: Any = None) -> bool:
+        "Wait up to `wait` seconds for all ranks to start `what` after `now` backward passes. `before`: the last time."
+        began = time.monotonic()
+        are_together = self._roll_call.take(what, now, before, wait, how)
+        Workers.seconds_in_vain += 0 if are_together else time.monotonic() - began
+        return are_together
+
+    def restart(self, what: str, before: int) -> None:
+        "Resume `all_ranks_reached` from a saved state."
+        self._roll_call.restart(what, before)
+
+    def check_alike(self, call: str, mine: dict[str, Any] | str) -> None:
+        "Raise `UserError` on all ranks if their settings differ, or if one passes an error message instead."
+        self.meet(call)
+        workers = gather(mine, self.process_group)
+        for found in workers:
+            if isinstance(found, str):
+                raise UserError(found)
+        for rank, other in enumerate(workers):
+            for key in [*workers[0], *other]:
+                first, here = (found.get(key, "missing") for found in (workers[0], other))
+                if first != here:
+                    difference = f"{key} is {first} on worker 0 but {here} on worker {rank}"
+                    raise UserError(f"{difference}; it must be the same on all workers.")
+
+    @property
+    def are_connected(self) -> bool:
+        "False once the process group is destroyed."
+        try:
+            return bool(dist.get_backend(self.process_group))
+        except ValueError:
+            return False
+
+    @contextmanager
+    def communication(self) -> Generator[None]:
+        "Disable autograd, autocast and inference mode for an exchange, and explain errors of the backend."
+        no_autocast = torch.autocast(self.device.type, enabled=False)
+        try:
+            with torch.inference_mode(False), torch.no_grad(), no_autocast, on_device(self.device):
+                yield
+        except RuntimeError as e:
+            if self.process_group is None:  # a configured run explains the error itself
+                raise
+            store = self._group_store
+            heartbeat = Heartbeat(self.world, store, self.timeout)  # not started: it would end the user's process
+            why = why_no_message(e, store, self.world, *split_timeout(self.timeout), heartbeat)
+            if why is None:
+                raise
+            sentence = str(why)
+            if isinstance(why, PeerSilent) and "no answer" in sentence:
+                sentence += (
+                    " If it had fewer batches than the others, train inside `with model.join():`. If it stopped early "
+                    "on the loss of its local replica, average that loss over the workers first (dist.all_reduce)."
+                )
+            raise type(why)(sentence) from e
+
+    def have_same(self, tensors: Sequence[Tensor]) -> bool:
+        "Return whether the tensors are bitwise equal on all ranks."
+        return not any(differing(tensors, self.process_group))
+
+    def synchronize(self, tensors: Sequence[Tensor], rank: int = 0) -> None:
+        "Broadcast from `rank` those tensors that differ between ranks."
+        for tensor, differs in zip(tensors, differing(tensors, self.process_group)):
+            if differs:
+                self.broadcast(tensor, rank)
+
+    def broadcast(self, tensor: Tensor, rank: int = 0) -> None:
+        "Broadcast a tensor from `rank` in place, even if it is not contiguous."
+        sent = tensor.detach().contiguous()
+        dist.broadcast(sent, dist.get_global_rank(self.process_group, rank), group=self.process_group)
+        tensor.copy_(sent)
+
+    def average(self, tensors: list[Tensor]) -> None:
+        "Average tensors over all ranks in place."
+        average_(tensors, self.process_group)
+
+    def share_states(self, optimizers: dict[str, Optimizer], weights: dict[str, Tensor]) -> None:
+        "Broadcast the optimizers' hyperparameters and their state of `weights` from rank 0. Both are matched by name."
+        sent = [{name: _state_of(each, weights) for name, each in optimizers.items()} if self.rank == 0 else None]
+        dist.broadcast_object_list(sent, dist.get_global_rank(self.process_group, 0), group=self.process_group)
+        if self.rank and sent[0]:
+            for name in sent[0].keys() & optimizers.keys():
+                _take_state(optimizers[name], weights, sent[0][name], self.device)

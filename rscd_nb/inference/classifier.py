@@ -326,11 +326,14 @@ def _name_of(file: Any, position: int) -> str:
 
 # %% ../../nbs/inference/classifier.ipynb #434e14e8
 def load_classifier(
-    run: str | Path,  # its folder, its name in `runs`, or latest
-    runs: str | Path = "runs",  # folder with runs
-    device: str = "auto",  # auto, cpu or cuda
-) -> Classifier:  # raises UserError
-    "The model of a run, ready to name what is on a photograph."
+    run: str | Path,  # a run folder, the name of one in `runs`, or "latest"
+    runs: str | Path = "runs",  # the folder in which names are looked up
+    device: str = "auto",  # "cpu", "cuda", or "auto" for a GPU if there is one
+) -> Classifier:
+    """Load a run's trained model in evaluation mode, with the preprocessing of its validation.
+
+    Call the result on an image or a path to get the top classes and their probabilities, or on a list for several.
+    Raises `UserError` if the run does not exist or has no saved model."""
     folder, place = find_run(run, runs), pick_device(device)
     model, classes = load_model(folder)
     state = torch.load(folder / _MODEL, map_location="cpu", weights_only=True, mmap=True)
