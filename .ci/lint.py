@@ -2,7 +2,6 @@
 
 Ruff reads the notebooks. The type checker reads the exported package as it ships, and the manual's examples."""
 
-import ast
 import os
 import re
 import subprocess

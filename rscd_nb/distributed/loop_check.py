@@ -270,8 +270,9 @@ class Reports:
         "Post None in place of all later reports, because this rank has run out of batches."
         if not self.has_ended:
             self.has_ended = True
+            store: Any = self._workers.store  # torch's stubs lack `multi_set`
             keys = [f"backward/{2**power}/{self._workers.rank}" for power in range(passes.bit_length(), 40)]
-            self._workers.store.multi_set(keys, ["null"] * len(keys))
+            store.multi_set(keys, ["null"] * len(keys))
 
 # %% ../../nbs/distributed/loop_check.ipynb #e5acb1f2
 class Reducer:
