@@ -88,6 +88,7 @@ website:
           - distributed/bucket.ipynb
           - distributed/schedule.ipynb
           - distributed/stream.ipynb
+          - distributed/fragment_format.ipynb
           - distributed/stream_engine.ipynb
           - distributed/auto_schedule.ipynb
           - distributed/pacer.ipynb

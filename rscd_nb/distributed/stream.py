@@ -7,15 +7,14 @@ __all__ = []
 
 # %% ../../nbs/distributed/stream.ipynb #4fb8adc1
 from collections.abc import Sequence
-from functools import cache
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
 from rscd_nb.distributed.bucket import GossipBucket, saved_exchange
-from rscd_nb.distributed.compression import BLOCK, WIRES, Quantized, Wire, WireSettings, encode_change
 from rscd_nb.distributed.engine import outer_step
+from rscd_nb.distributed.fragment_format import Format
 from rscd_nb.distributed.schedule import Schedule
 from rscd_nb.distributed.transport import Pending
 
@@ -27,9 +26,9 @@ class Position(NamedTuple):
     number: int = 0  # of the fragment, among `fragments`
     fragments: int = 1
 
-    def span(self, size: int, count: int = 1) -> slice:
-        "The next `count` fragments in a flat tensor, in whole blocks. Those of a tiny model can be empty."
-        return slice(*(size // BLOCK * k // self.fragments * BLOCK for k in (self.number, self.number + count)))
+    def span(self, form: Format, count: int = 1) -> slice:
+        "The weights of the next `count` fragments, in a bucket of this format."
+        return slice(*(form.boundary(k, self.fragments) for k in (self.number, self.number + count)))
 
     def advanced(self, count: int = 1) -> "Position":
         "The position after so many fragments."
@@ -40,39 +39,6 @@ class Position(NamedTuple):
         "The fragment that contains this place if the bucket has another number of them."
         return Position(self.cycle, self.number * fragments // self.fragments, fragments)
 
-# %% ../../nbs/distributed/stream.ipynb #17476a3d
-@cache
-def _wire(compression: str) -> Wire:
-    return WIRES[compression]([], WireSettings(compression))
-
-
-def encode_fragment(
-    weights: Tensor,  # (n,) float32, in whole blocks
-    reference: Tensor,  # of the group
-    error: Tensor,  # the error feedback; updated in place
-    compression: str,
-) -> tuple[Tensor, Tensor]:  # the message, and the weights that it and the error stand for
-    "Compress the difference between a fragment and its reference."
-    change, wire = (weights - reference).add_(error), _wire(compression)
-    is_compiled = weights.device.type == "cpu" and isinstance(wire, Quantized)
-    return (_encode_compiled if is_compiled else _encode_in_operations)(wire, weights, change, error)
-
-
-def _encode_compiled(wire: Wire, weights: Tensor, change: Tensor, error: Tensor) -> tuple[Tensor, Tensor]:
-    from rscd_nb.distributed.kernels import feed_back
-
-    message = wire.encode(change, [decoded := torch.zeros_like(change)], 0)
-    feed_back(weights.numpy(), change.numpy(), decoded.numpy(), error.numpy())
-    return message, change
-
-
-def _encode_in_operations(wire: Wire, weights: Tensor, change: Tensor, error: Tensor) -> tuple[Tensor, Tensor]:
-    error.copy_(change)
-    message = encode_change(wire, left_out := change)
-    error.sub_(left_out).abs_()
-    torch.minimum(error, left_out.abs(), out=error).copysign_(left_out)
-    return message, left_out.neg_().add_(error).add_(weights)
-
 # %% ../../nbs/distributed/stream.ipynb #3a2bb2ba
 class Fragment(NamedTuple):
     "Weights in flight."
@@ -82,17 +48,20 @@ class Fragment(NamedTuple):
     pending: Pending
     due: int  # the step in which they are mixed
     schedule: Schedule  # under which they left
+    format: Format  # decodes their messages
 
     def state(self) -> list[Any]:
         "Plain values and tensors, once the exchange has been waited for."
-        return [self.span.start, self.sent, saved_exchange(self.pending), self.due, list(self.schedule)]
+        exchange = saved_exchange(self.pending)
+        return [self.span.start, self.sent, exchange, self.due, list(self.schedule), self.format.runs]
 
     @classmethod
     def from_state(cls, state: list[Any], device: torch.device) -> "Fragment":
         "The fragment of a `state`."
-        start, sent, (group, messages), due, schedule = state
+        start, sent, (group, messages), due, schedule, *runs = state
+        form = Format(*runs) if runs else Format.uniform(len(sent), Schedule(*schedule).compression)  # an older state
         pending = Pending(tuple(group), [message.to(device) for message in messages])
-        return cls(slice(start, start + len(sent)), sent.to(device), pending, due, Schedule(*schedule))
+        return cls(slice(start, start + len(sent)), sent.to(device), pending, due, Schedule(*schedule), form)
 
 
 def mix_fragment(
@@ -105,7 +74,7 @@ def mix_fragment(
     anchor = reference = bucket.wire_state[group][0][at]
     change = torch.zeros_like(reference)
     for message, share in zip(fragment.pending.messages, shares):
-        _wire(fragment.schedule.compression).add(change, message, share)
+        fragment.format.add(change, message, share)
     if "anchor" in bucket.memory:
         anchor = bucket.memory["anchor"][at]
         torch.sub(reference.add_(change), anchor, out=change)

@@ -17,9 +17,10 @@ from rscd_nb.core import UserError
 from rscd_nb.distributed.bucket import GossipBucket
 from rscd_nb.distributed.compression import BLOCK
 from rscd_nb.distributed.engine import GossipEngine
+from rscd_nb.distributed.fragment_format import Format
 from rscd_nb.distributed.pacer import Pacer
-from rscd_nb.distributed.schedule import Schedule
-from rscd_nb.distributed.stream import Fragment, Position, encode_fragment, mix_fragment
+from rscd_nb.distributed.schedule import STREAM_BITS, Schedule
+from rscd_nb.distributed.stream import Fragment, Position, mix_fragment
 from rscd_nb.distributed.transport import Pending
 
 # %% ../../nbs/distributed/stream_engine.ipynb #9e189ffb
@@ -27,6 +28,7 @@ from rscd_nb.distributed.transport import Pending
 class Stream:
     "The fragments of a bucket."
 
+    least: Format  # the coarsest compression that each weight may have
     pacer: Pacer | None = None  # None: the schedule is fixed
     position: Position = Position()
     in_flight: list[Fragment] = field(default_factory=list)  # the oldest first
@@ -48,11 +50,13 @@ class Stream:
             "position": list(self.position),
             "in_flight": [fragment.state() for fragment in self.in_flight],
             "sent_ahead": self.sent_ahead,
+            "least": self.least.runs,
         }
 
     def load_state_dict(self, state: dict[str, Any], step: int, device: torch.device) -> None:
         "Resume after a step."
         self.position, self.sent_ahead = Position(*state["position"]), state["sent_ahead"]
+        self.least = Format(state["least"]) if "least" in state else Format.uniform(self.least.boundary(1, 1))
         self.in_flight = [Fragment.from_state(saved, device) for saved in state["in_flight"]]
         if self.pacer and state["pacer"]:
             self.pacer.load_state_dict(state["pacer"], step)
@@ -81,13 +85,15 @@ class StreamEngine(GossipEngine):
         pacer = bucket.stream.pacer if bucket.stream else None
         if not pacer and self.options.is_auto and self.workers.models > 1:
             pacer = Pacer(self.workers, bucket, self.topology.peers(rank, 0), self.load, self.options.compression)
-        bucket.stream, bucket.pending = Stream(pacer), None
+        bucket.stream, bucket.pending = Stream(Format.needed_by(self.module, bucket.params), pacer), None
 
     @property
     def load(self) -> int:
-        "The most weights that a replica sends per interval."
+        "The most that a replica sends per interval, counted in weights of the compression that the user chose."
         peers = max(len(group) for groups in self.topology.rounds for group in groups) - 1
-        return peers * sum(len(bucket.flat) for bucket in self.buckets)
+        least = [b.stream.least if b.stream else Format.needed_by(self.module, b.params) for b in self.buckets]
+        compression = self.options.compression
+        return peers * int(8 * sum(form.at_least(compression).bytes for form in least) / STREAM_BITS[compression])
 
     def schedule_of(self, bucket: GossipBucket) -> Schedule:
         "The schedule under which a bucket's next fragment leaves."
@@ -132,12 +138,12 @@ class StreamEngine(GossipEngine):
     ) -> tuple[int, list[tuple[slice, int]]]:  # the number of fragments; each message's weights, and when it is due
         pacer, due = bucket.stream.pacer, bucket.steps + schedule.overlap
         count = max(1, min(schedule.sync_every // 2, schedule.sync_every - schedule.overlap))
-        span = position.span(len(bucket.flat), count)
+        span = position.span(form := bucket.stream.least.at_least(schedule.compression), count)
         middle = (span.start + span.stop) // (2 * BLOCK) * BLOCK
         fits = position.number + count <= position.fragments and span.start < middle
         if pacer and fits and pacer.should_probe(bucket.steps):
             return count, [(slice(span.start, middle), due + count // 2), (slice(middle, span.stop), due + count - 1)]
-        span = position.span(len(bucket.flat))
+        span = position.span(form)
         return 1, [(span, due)] if span.start < span.stop else []
 
     def _start(
@@ -150,12 +156,13 @@ class StreamEngine(GossipEngine):
             self._mix_oldest(bucket)
             bucket.note_weights()
         tensors = bucket.flat, bucket.wire_state[group][0], bucket.memory["error"]
-        encoded = [encode_fragment(*(t[at] for t in tensors), compression=schedule.compression) for at, _ in parts]
-        for (at, due), (message, sent) in zip(parts, encoded):
+        forms = [stream.least.at_least(schedule.compression).of(at) for at, _ in parts]
+        encoded = [form.encode(*(t[at] for t in tensors)) for (at, _), form in zip(parts, forms)]
+        for (at, due), form, (message, sent) in zip(parts, forms, encoded):
             pending = bucket.exchange.enqueue(message, group)
             if stream.pacer:
                 stream.pacer.link.watch(pending, due, is_probe=len(parts) > 1)
-            stream.in_flight.append(Fragment(at, sent, pending, due, schedule))
+            stream.in_flight.append(Fragment(at, sent, pending, due, schedule, form))
             self.bytes_sent += pending.bytes
         bucket.pending = stream.oldest
 
