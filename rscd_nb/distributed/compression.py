@@ -31,8 +31,8 @@ BLOCK = 128  # weights that share a scale
 class Piece:
     "A parameter's place in a flat tensor, and its shape as a matrix."
 
-    start: int  # of its elements in the flat tensor
-    rows: int  # of the matrix
+    start: int  # offset in the flat tensor
+    rows: int
     columns: int  # 1 for vectors
 
     @property
@@ -40,18 +40,13 @@ class Piece:
         "Number of its elements."
         return self.rows * self.columns
 
-    def of(
-        self,
-        flat: Tensor,  # the flat tensor
-    ) -> Tensor:  # (rows, columns), a view
-        "The parameter in a flat tensor, as a matrix."
+    def of(self, flat: Tensor) -> Tensor:
+        "View the parameter in a flat tensor as a (rows, columns) matrix."
         return flat[self.start : self.start + self.numel].view(self.rows, self.columns)
 
 # %% ../../nbs/distributed/compression.ipynb #4a761d7c
-def lay_out(
-    params: Sequence[Tensor],  # in any order
-) -> tuple[list[Piece], int]:  # their places, and the size of the flat tensor
-    "Places for parameters, one after the other, each at the start of a block."
+def lay_out(params: Sequence[Tensor]) -> tuple[list[Piece], int]:
+    "Place parameters one after another, each at the start of a block. Return their pieces and the total size."
     pieces, start = [], 0
     for p in params:
         rows = p.shape[0] if p.ndim > 1 else max(p.numel(), 1)
@@ -60,10 +55,8 @@ def lay_out(
     return pieces, start
 
 # %% ../../nbs/distributed/compression.ipynb #252cf481
-def in_memory_order(
-    p: Tensor,  # dense: contiguous in some order of its dimensions, such as channels_last
-) -> Tensor:  # (p.numel(),), a view
-    "A parameter's elements as they lie in memory."
+def in_memory_order(p: Tensor) -> Tensor:
+    "View a dense tensor, such as a channels-last one, as a flat tensor in memory order."
     return p.detach().as_strided((p.numel(),), (1,))
 
 # %% ../../nbs/distributed/compression.ipynb #72f0eb9b
@@ -71,16 +64,13 @@ CHUNK = 2**18  # weights that a CPU works on at a time: intermediate results sta
 
 
 def _reuse(out: Tensor | None, n: int, dtype: torch.dtype, like: Tensor) -> Tensor:
-    "An old tensor if it fits: the pages of a new one cost more time than writing to them."
+    "Return `out` if it fits, else a new tensor, whose page faults cost more than writing to it."
     fits = out is not None and out.shape == (n,) and out.dtype == dtype
     return out if fits else torch.empty(n, dtype=dtype, device=like.device)
 
 # %% ../../nbs/distributed/compression.ipynb #afd4e7b2
-def chunks(
-    x: Tensor,  # (size,)
-    on_gpu: int = 2,  # number of chunks there
-) -> list[slice]:  # of whole blocks
-    "Divide a flat tensor."
+def chunks(x: Tensor, on_gpu: int = 2) -> list[slice]:
+    "Split a flat tensor into slices of whole blocks: `CHUNK` weights each on the CPU, `on_gpu` slices on a GPU."
     size = CHUNK if x.device.type == "cpu" else max(math.ceil(len(x) / BLOCK / on_gpu), 1) * BLOCK
     return [slice(a, a + size) for a in range(0, len(x), size)]
 
@@ -89,7 +79,7 @@ _HUGE = 2**21  # weights: four huge pages
 
 
 def flat_zeros(size: int, device: torch.device) -> Tensor:  # (size,) float32
-    "A new flat tensor."
+    "A flat tensor of zeros, in huge pages if it is large."
     if device.type != "cpu" or size < _HUGE or not hasattr(mmap, "MADV_HUGEPAGE"):
         return torch.zeros(size, dtype=torch.float32, device=device)
     memory = mmap.mmap(-1, 4 * size, flags=mmap.MAP_PRIVATE)
@@ -100,7 +90,7 @@ def flat_zeros(size: int, device: torch.device) -> Tensor:  # (size,) float32
 # %% ../../nbs/distributed/compression.ipynb #7f265844
 @dataclass(frozen=True)
 class WireSettings:
-    "What a compression gets in a script, in place of a configuration."
+    "The settings that a `Wire` gets in a script, in place of a `TrainConfig`."
 
     wire: str = "int2"  # the option `compression`
     wire_rank: int = 2  # the option `compression_rank`
@@ -116,19 +106,19 @@ class WireSettings:
 
 # %% ../../nbs/distributed/compression.ipynb #e1ab7bf9
 class Wire(Renamed):
-    "fp32: the weights themselves."
+    "Base class of message formats, and the format fp32: uncompressed weights."
 
     _renamed = {"keeps": "error_feedback"}
     dtype = torch.float32
-    sums = True  # whether messages may be added up on the way, as all-reduce does
-    pairs_only = False  # whether groups of more than two are refused
-    changes_only = False  # whether a message holds part of a change, so that weights cannot be mixed by it
-    error_feedback = 1.0  # share of what messages leave out that error feedback adds to the next one
+    sums = True  # whether messages can be summed, as all-reduce does
+    pairs_only = False  # whether it supports only groups of two
+    changes_only = False  # whether it can encode only changes, so that gossip cannot use it
+    error_feedback = 1.0  # fraction of the compression error that is added to the next message
     _is_blockwise = True  # whether blocks are independent; not inherited, so that subclasses get whole tensors
 
     def __init__(
         self,
-        pieces: list[Piece],  # where parameters lie in the flat tensor
+        pieces: list[Piece],  # the parameters' places in the flat tensor
         cfg: Any,  # a run's `TrainConfig`, or a script's `WireSettings`
     ):
         self.pieces, self.cfg = pieces, cfg
@@ -136,31 +126,31 @@ class Wire(Renamed):
     def initial_state(
         self,
         x: Tensor,  # (size,) float32, the same on all workers
-        members: int,  # of the group
+        members: int,  # size of the group
         seed: int,  # the same on all members, see `group_seed`
-    ) -> list[Tensor]:  # changed by `encode` and `mix`
-        "The wire state of a member: what it remembers of a group's exchanges."
+    ) -> list[Tensor]:  # updated by `encode` and `mix`
+        "Create this worker's wire state for a group."
         return []
 
     def encode(
         self,
         x: Tensor,  # (size,) float32
-        state: list[Tensor],  # by `initial_state`
-        me: int,  # place in the group
-        out: Tensor | None = None,  # an old message, whose memory is used again if it fits
+        state: list[Tensor],  # from `initial_state`
+        me: int,  # this worker's index in the group
+        out: Tensor | None = None,  # an earlier message, whose memory is reused if it fits
     ) -> Tensor:  # (n,), the same n on all members; for fp32 x itself, which must be mixed before it changes
-        "This worker's message."
+        "Return this worker's message."
         return x if self.dtype == torch.float32 else self._new_message(x, out).copy_(x)
 
     @torch.no_grad()
     def mix(
         self,
         x: Tensor,  # (size,) float32, changed in place
-        messages: list[Tensor],  # of all members, in the order of their ranks
-        state: list[Tensor],  # by `initial_state`
-        me: int,  # place in the group
+        messages: list[Tensor],  # one from each member, in rank order
+        state: list[Tensor],  # from `initial_state`
+        me: int,  # this worker's index in the group
     ) -> None:
-        "Move towards the members' mean, by the mean difference of their messages to the own one."
+        "Add the mean difference between the members' messages and this worker's to `x`."
         first, *others = (theirs for j, theirs in enumerate(messages) if j != me)
         for at in chunks(x, 4 if others else 2):
             mine = messages[me][at]
@@ -171,13 +161,8 @@ class Wire(Renamed):
             del move  # before the next one is allocated
 
     @torch.no_grad()
-    def add(
-        self,
-        total: Tensor,  # (size,) float32, changed in place
-        message: Tensor,  # by `encode`
-        share: float,  # of what it carries
-    ) -> None:
-        "Add what a message carries, without any memory of earlier ones."
+    def add(self, total: Tensor, message: Tensor, share: float) -> None:
+        "Decode a message without a wire state, and add `share` times its values to `total`."
         total.add_(message, alpha=share)
 
     def _chunks(self, x: Tensor, on_gpu: int = 2) -> list[slice]:
@@ -191,10 +176,8 @@ class Wire(Renamed):
         return [message[at]]
 
 # %% ../../nbs/distributed/compression.ipynb #8f0d888d
-def group_seed(
-    group: tuple[int, ...],  # its ranks
-) -> int:
-    "A number that all members of a group agree on."
+def group_seed(group: tuple[int, ...]) -> int:
+    "A random seed that depends only on the ranks of a group."
     return zlib.crc32(repr(group).encode())
 
 # %% ../../nbs/distributed/compression.ipynb #c9e3e4e9
@@ -243,35 +226,29 @@ def _bits_of(scales: Tensor) -> np.ndarray:  # (blocks,) int16, the same memory
 
 # %% ../../nbs/distributed/compression.ipynb #c750a59e
 class Quantized(Wire):
-    "The change since the group's latest exchange, rounded; subclasses say to what."
+    "Sends the quantized change since the group's latest exchange. Subclasses define `scale` and `snap`."
 
     sums = False
-    bits: int  # of a code
-    middle: float  # the code of no change
+    bits: int  # per weight
+    middle: float  # the code that stands for zero
 
     def initial_state(self, x: Tensor, members: int, seed: int) -> list[Tensor]:
         return [flat_zeros(len(x), x.device).copy_(x) for _ in range(members)]
 
-    def scale(
-        self,
-        change: Tensor,  # rows of BLOCK weights
-    ) -> Tensor:  # (blocks, BLOCK) -> (blocks, 1)
-        "The unit in which a block is rounded."
+    def scale(self, change: Tensor) -> Tensor:
+        "Return each block's quantization step: (blocks, BLOCK) -> (blocks, 1)."
         raise NotImplementedError
 
-    def snap(
-        self,
-        change: Tensor,  # in units of the scale; overwritten
-    ) -> Tensor:  # in units; changed in place
-        "The nearest values that can be sent."
+    def snap(self, change: Tensor) -> Tensor:
+        "Round changes, given in units of their scale, to the nearest values that have a code. Works in place."
         raise NotImplementedError
 
     def _cpu_kernels(self) -> _Kernels | None:
-        "`encode` and `mix` compiled for a CPU; None: tensor operations do it."
+        "The compiled CPU kernels, or None to use tensor operations."
         return None
 
     def _rounds_as(self, kind: type["Quantized"]) -> bool:
-        "Tell whether `scale` and `snap` are those of a class: its kernels know no others."
+        "Whether `scale` and `snap` are those of `kind`, so that its kernels apply."
         return type(self).scale is kind.scale and type(self).snap is kind.snap
 
     def _parts(self, message: Tensor) -> tuple[Tensor, Tensor]:  # codes (blocks, bytes) uint8, scales (blocks, 1) bf16
@@ -304,7 +281,7 @@ class Quantized(Wire):
             self._take(x, state[me], state[j], *self._parts(message), 1 / len(messages))
 
     def _take(self, x: Tensor, mine: Tensor, theirs: Tensor, codes: Tensor, scales: Tensor, share: float) -> None:
-        "Bring the copy of a sender's weights up to date, then `x += share * (theirs - mine)`."
+        "`mix_in_operations`, by a compiled kernel if there is one."
         if x.device.type == "cpu" and (kernels := self._cpu_kernels()):
             kernels.mix(_rows(x), _rows(mine), _rows(theirs), codes.numpy(), _bits_of(scales), np.float32(share))
         else:
@@ -327,14 +304,8 @@ class Quantized(Wire):
             x, rows = total[at], _blocks(at)
             self._take(x, nothing[: len(x)], carried[: len(x)].zero_(), codes[rows], scales[rows], share)
 
-    def encode_in_operations(
-        self,
-        x: Tensor,  # (size,) float32
-        known: Tensor,  # the group's copy of x; changed in place
-        codes: Tensor,  # written: bytes
-        scales: Tensor,  # written: a bf16 for each block
-    ) -> None:
-        "Encode with tensor operations, as on a GPU."
+    def encode_in_operations(self, x: Tensor, known: Tensor, codes: Tensor, scales: Tensor) -> None:
+        "Write the codes and scales of `x - known` with tensor operations, and update the reference copy `known`."
         change = (x - known).view(-1, BLOCK)
         scales.copy_(self.scale(change))
         scale = _positive(scales)
@@ -348,38 +319,32 @@ class Quantized(Wire):
         codes.copy_(packed)
 
     def _values(self, codes: Tensor) -> Tensor:  # (blocks, bytes) uint8 -> (blocks, BLOCK) float32
-        "What codes stand for, in units of their scale."
+        "Decode codes into multiples of their scale."
         if self.bits < 8:
             codes = (codes[:, None] >> _shifts(self.bits, codes.device)).bitwise_and_(2**self.bits - 1)
         codes = codes.reshape(-1, BLOCK)
         return torch.sub(codes, self.middle, out=torch.empty_like(codes, dtype=torch.float32))
 
     def mix_in_operations(
-        self,
-        x: Tensor,  # (size,) float32, changed in place
-        mine: Tensor,  # the group's copy of x
-        theirs: Tensor,  # its copy of the sender's weights; changed in place
-        codes: Tensor,  # of the message: bytes
-        scales: Tensor,  # of the message: a bf16 for each block
-        share: float,  # of the difference to take up
+        self, x: Tensor, mine: Tensor, theirs: Tensor, codes: Tensor, scales: Tensor, share: float
     ) -> None:
-        "Mix with tensor operations, as on a GPU."
+        "Add a message to the reference copy `theirs`, then `x += share * (theirs - mine)`, with tensor operations."
         values = self._values(codes)
         theirs.view(-1, BLOCK).addcmul_(values, _positive(scales))
         x.add_(torch.sub(theirs, mine, out=values.view(-1)), alpha=share)
 
-# %% ../../nbs/distributed/compression.ipynb #10af254f
+# %% ../../nbs/distributed/compression.ipynb #6afe130e
 def _compiled(bits: int, middle: float, levels: int | None) -> _Kernels:
-    "The kernels of a format. numba, which compiles them, is imported at their first use."
+    "The CPU kernels of a format. numba is imported on first use."
     from rscd_nb.distributed.kernels import adder, encoder, mixer
 
     return _Kernels(encoder(BLOCK, bits, middle, levels), mixer(BLOCK, bits, middle), adder(BLOCK, bits, middle))
 
-# %% ../../nbs/distributed/compression.ipynb #120b0860
+# %% ../../nbs/distributed/compression.ipynb #6f7e881a
 class _Linear(Quantized):
-    "Equal steps up to the block's largest change."
+    "Symmetric uniform quantization, scaled by the block's largest change."
 
-    levels: int  # steps up, and down
+    levels: int  # on each side of zero
 
     def scale(self, change: Tensor) -> Tensor:
         return torch.linalg.vector_norm(change, math.inf, dim=1, keepdim=True).div_(self.levels)
@@ -428,12 +393,8 @@ class Int2(Quantized):
         return _compiled(self.bits, self.middle, None) if self._rounds_as(Int2) else None
 
 # %% ../../nbs/distributed/compression.ipynb #b45ded30
-def in_chunks(
-    wire: Wire,  # of the messages
-    x: Tensor,  # (size,), laid out as what they carry
-    messages: list[Tensor],  # by `encode`
-) -> Iterator[tuple[slice, list[Tensor]]]:
-    "Each chunk of `x`, with the messages of that chunk alone."
+def in_chunks(wire: Wire, x: Tensor, messages: list[Tensor]) -> Iterator[tuple[slice, list[Tensor]]]:
+    "Yield each chunk of `x`, with the parts of the messages that encode it."
     parts = wire._chunks(x, on_gpu=4)
     for at in parts:
         sections = [wire._sections(message, at) if len(parts) > 1 else [message] for message in messages]
@@ -441,12 +402,8 @@ def in_chunks(
 
 
 @torch.no_grad()
-def encode_change(
-    wire: Wire,  # of the message
-    change: Tensor,  # (size,) float32; overwritten by what the message leaves out
-    out: Tensor | None = None,  # as for `encode`
-) -> Tensor:
-    "The message of a change, without any memory of earlier ones."
+def encode_change(wire: Wire, change: Tensor, out: Tensor | None = None) -> Tensor:
+    "Encode a change without a wire state, and overwrite it by the rounding error. `out` is reused if it fits."
     parts = wire._chunks(change, on_gpu=4)
     message = wire._new_message(change, out) if len(parts) > 1 else None
     for at in parts:
@@ -474,7 +431,7 @@ class LowRank(Wire):
         self.rest = [p for p in pieces if p not in self.matrices]
 
     def initial_state(self, x: Tensor, members: int, seed: int) -> list[Tensor]:
-        # A generator for each: a matrix's basis must not depend on what else is in the bucket.
+        # One generator per matrix, so that its basis does not depend on the rest of the bucket.
         draw = [torch.Generator().manual_seed(seed) for _ in self.matrices]
         rank, phase = self.cfg.wire_rank, torch.zeros((), dtype=torch.int64, device="cpu")
         drawn = [torch.randn(p.columns, rank, generator=g, device="cpu") for p, g in zip(self.matrices, draw)]
@@ -514,14 +471,14 @@ class LowRank(Wire):
 
 # %% ../../nbs/distributed/compression.ipynb #ccd99cfc
 def _packed(numbers: Tensor, bits: int) -> Tensor:  # (n,) int64 below 2^bits -> (n bits / 8,) uint8
-    "Whole bytes of numbers of few bits, the lowest bit first."
+    "Pack numbers of `bits` bits into bytes, least significant bit first."
     places = torch.arange(bits, device=numbers.device)
     each = (numbers[:, None] >> places & 1).view(-1, 8)
     return (each << torch.arange(8, device=numbers.device)).sum(1).to(torch.uint8)
 
 
 def _unpacked(packed: Tensor, bits: int) -> Tensor:  # (m,) uint8 -> (8 m / bits,) int64
-    "The numbers that `_packed` put together."
+    "The inverse of `_packed`."
     places = torch.arange(8, device=packed.device)
     each = (packed[:, None].long() >> places & 1).view(-1, bits)
     return (each << torch.arange(bits, device=packed.device)).sum(1)
@@ -534,17 +491,17 @@ class TopK(Wire):
     sums = False
     changes_only = True
     error_feedback = 0.95
-    chunk = 4096  # weights among which the largest are found; a position has 12 bits
-    share = 2  # weights sent of each block of BLOCK
+    chunk = 4096  # weights per top-k selection; a position has 12 bits
+    share = 2  # weights sent per block
 
     def __init__(self, pieces: list[Piece], cfg: Any):
         super().__init__(pieces, cfg)
         spans = [(p.start, math.ceil((p.start + p.numel) / BLOCK) * BLOCK) for p in pieces]
         self.sizes = [min(self.chunk, end - at) for start, end in spans for at in range(start, end, self.chunk)]
         sizes = torch.tensor(self.sizes, device="cpu")
-        self.kept = sizes // BLOCK * self.share  # of each chunk
+        self.kept = sizes // BLOCK * self.share  # weights sent per chunk
         starts = sizes.cumsum(0) - sizes
-        self.starts = starts.repeat_interleave(self.kept)  # of the chunk of each weight that is sent
+        self.starts = starts.repeat_interleave(self.kept)  # each sent weight's chunk offset
 
     @torch.no_grad()
     def encode(self, x: Tensor, state: list[Tensor], me: int, out: Tensor | None = None) -> Tensor:
@@ -575,11 +532,8 @@ class TopK(Wire):
 WIRES = {"fp32": Wire, "bf16": Bf16, "int8": Int8, "int4": Int4, "int2": Int2, "lowrank": LowRank, "topk": TopK}
 
 
-def find_wire(
-    name: str,  # one of WIRES, or FILE.py:CLASS
-    option: str = "train.wire",  # as the user calls it, for the sentence of an error
-) -> type[Wire]:  # raises UserError
-    "A wire's class."
+def find_wire(name: str, option: str = "train.wire") -> type[Wire]:
+    "Return the class for a key of `WIRES` or for FILE.py:CLASS. Errors name the user's `option`."
     wire = find(option, name, WIRES)
     if not (isinstance(wire, type) and issubclass(wire, Wire)):
         raise UserError(

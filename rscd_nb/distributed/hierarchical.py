@@ -27,13 +27,8 @@ from .transport import Machine, backend_for
 from ..torch_patches import loss_scale, watch_scalers
 
 # %% ../../nbs/distributed/hierarchical.ipynb #5f1eaa8a
-def round_with_feedback(
-    wire: Wire,  # a quantized format
-    values: Tensor,  # (n,) float32, in whole blocks; overwritten by what the message decodes to
-    error: Tensor,  # (n,), what earlier messages left out; updated in place
-    out: Tensor | None = None,  # memory for the message
-) -> Tensor:  # the message
-    "Round values together with the error of earlier messages."
+def round_with_feedback(wire: Wire, values: Tensor, error: Tensor, out: Tensor | None = None) -> Tensor:
+    "Return the message of `values + error`. Overwrite `values` by the decoded message, and `error` by the residual."
     message = wire.encode(error.add_(values), [values.zero_()], 0, out)
     error.sub_(values)
     return message
@@ -48,16 +43,11 @@ class GradientFormat:
         self.dtype = torch.uint8 if self.has_feedback else self.wire.dtype
 
     def length(self, values: int) -> int:
-        "Elements of the message for a number of values."
+        "The number of elements in the message for so many values."
         return values // BLOCK * (BLOCK * self.wire.bits // 8 + 2) if isinstance(self.wire, Quantized) else values
 
-    def encode(
-        self,
-        values: Tensor,  # (n,) float32; overwritten
-        error: Tensor,  # (n,), updated in place; unused without error feedback
-        message: Tensor,  # (length(n),), written
-    ) -> Tensor:  # the message
-        "Write the message for some values."
+    def encode(self, values: Tensor, error: Tensor, message: Tensor) -> Tensor:
+        "Write and return `message`. Integer formats overwrite `values` and update `error`."
         if not self.has_feedback or not len(values):
             return message.copy_(values)
         return round_with_feedback(self.wire, values, error, message)
@@ -73,13 +63,13 @@ class GradientFormat:
         return torch.cat(scales).view(torch.bfloat16).isfinite().all()
 
 
-_CALIBRATION = GradientFormat("bf16")  # of the gradients that set the ranges
+_CALIBRATION = GradientFormat("bf16")
 
 # %% ../../nbs/distributed/hierarchical.ipynb #a685ed5c
 class _Part(NamedTuple):
     "The part of a parameter that lies in a segment."
 
-    param: int  # its index
+    param: int  # index of the parameter
     own: slice  # in the parameter
     place: slice  # in the segment
 
@@ -152,15 +142,9 @@ def _take_tags(group: dist.ProcessGroup, count: int) -> int:
 
 
 class _Transfer:
-    "A message to and from each of some peers."
+    "Point-to-point messages to and from some peers. `inbox` has a receive buffer for each, by global rank."
 
-    def __init__(
-        self,
-        inbox: dict[int, Tensor],  # by the global rank of the sender, in ascending order; written
-        group: dist.ProcessGroup,
-        tag: int,
-        is_nccl: bool,
-    ) -> None:
+    def __init__(self, inbox: dict[int, Tensor], group: dist.ProcessGroup, tag: int, is_nccl: bool) -> None:
         self._group, self._tag, self._is_nccl = group, tag, is_nccl
         self._inbox = {peer: message for peer, message in inbox.items() if len(message)}
         self._arriving = {peer: pinned_like(m) if self._is_staged(m) else m for peer, m in self._inbox.items()}
@@ -175,7 +159,7 @@ class _Transfer:
         return [dist.P2POp(op, message, peer, self._group, self._tag) for peer, message in messages.items()]
 
     def _launch(self, ops: list[dist.P2POp]) -> list[Any]:
-        "In an order that cannot deadlock even if torch runs the operations one by one."
+        "Start the operations in an order that cannot deadlock, even if torch runs them one by one."
         rank = dist.get_rank()
         ops.sort(key=lambda op: (op.peer, (op.op is dist.isend) == (op.peer < rank)))
         return dist.batch_isend_irecv(ops) if ops else []
@@ -200,10 +184,10 @@ class _Transfer:
 class _Route(NamedTuple):
     "This worker's place among the machines."
 
-    group: dist.ProcessGroup  # of all workers
+    group: dist.ProcessGroup
     firsts: list[int]  # global rank of each machine's first worker
     me: int  # index of this worker's machine
-    inside: dist.ProcessGroup | None  # the workers of that machine; None: this one is alone
+    inside: dist.ProcessGroup | None  # that machine's workers; None if it has only one
     is_nccl: bool
 
     @property
@@ -211,20 +195,51 @@ class _Route(NamedTuple):
         return self.firsts[self.me] == dist.get_rank()
 
     def of_peers(self, messages: Sequence[Tensor]) -> dict[int, Tensor]:
-        "From a message for each machine, those of the other machines by rank."
+        "Given a message for each machine, return those of the other machines, by global rank."
         return {rank: messages[k] for k, rank in sorted(enumerate(self.firsts), key=lambda m: m[1]) if k != self.me}
 
     def transfer(self, inbox: Sequence[Tensor], tag: int) -> _Transfer:
         "A transfer with the other machines; an empty one on workers that are not the first."
         return _Transfer(self.of_peers(inbox) if self.is_first else {}, self.group, tag, self.is_nccl)
 
+# %% ../../nbs/distributed/hierarchical.ipynb #c2a2b42a
+class _MachineSum:
+    "Sums segments on the first worker of a machine."
+
+    def __init__(self, route: _Route) -> None:
+        self._route = route
+        self._sending: _Transfer | None = None
+
+    def reduce(self, values: Tensor, tag: int) -> None:
+        "Add the other workers' values to the first worker's, in place."
+        if not (inside := self._route.inside):
+            return
+        first, *others = dist.get_process_group_ranks(inside)
+        if self._route.is_nccl:
+            dist.reduce(values, first, group=inside)
+        elif self._route.is_first:
+            theirs = torch.empty_like(values)
+            for rank in others:
+                _Transfer({rank: theirs}, inside, tag, is_nccl=False).wait()
+                values += theirs
+        else:
+            (transfer := _Transfer({}, inside, tag, is_nccl=False)).send({first: values})
+            self.wait()
+            self._sending = transfer
+
+    def wait(self) -> None:
+        "Wait until the latest segment has been sent."
+        sending, self._sending = self._sending, None
+        if sending:
+            sending.wait()
+
 # %% ../../nbs/distributed/hierarchical.ipynb #612c9d50
 class _PairExchange:
-    "One segment on its way between two machines."
+    "Exchanges one segment between two machines."
 
     def __init__(self, size: int, form: GradientFormat, route: _Route, device: torch.device, tag: int) -> None:
         self.form, self.route, self.size = form, route, size
-        self.spans = self._spans()  # of the segment, that each machine's message adds to
+        self.spans = self._spans()  # the part of the segment that each machine's message covers
         lengths = [form.length(span.stop - span.start) for span in self.spans]
         self.buffer = torch.empty(sum(lengths), dtype=form.dtype, device=device)
         self.messages = self.buffer.split(lengths)
@@ -242,7 +257,7 @@ class _PairExchange:
         "Start the second transfer, if there is one. Only first workers call it."
 
     def wait(self) -> None:
-        "Have the messages on all workers of the machine."
+        "Wait for the messages, then broadcast them inside the machine."
         self.transfer.wait()
         if self.form.wire.sums and len(self.messages) == 2:  # the sum is half as large as the messages
             self.buffer = self.messages[0].add_(self.messages[1]) if self.route.is_first else self.messages[0]
@@ -260,12 +275,14 @@ class _PairExchange:
 
 # %% ../../nbs/distributed/hierarchical.ipynb #d9b10342
 class _ShardedExchange(_PairExchange):
-    "One segment on its way among three or more machines: reduce-scatter, then all-gather."
+    "Exchanges one segment among three or more machines: reduce-scatter, then all-gather."
 
     def __init__(self, size: int, form: GradientFormat, route: _Route, device: torch.device, tag: int) -> None:
         super().__init__(size, form, route, device, tag)
         shape = len(route.firsts), len(self.messages[route.me]) * route.is_first
-        self.shares = torch.empty(shape, dtype=form.dtype, device=device).unbind()  # of this machine's shard
+        self.shares = torch.empty(
+            shape, dtype=form.dtype, device=device
+        ).unbind()  # each machine's message for this one's shard
         self.scatter = route.transfer(self.shares, tag + 1)
 
     def _spans(self) -> list[slice]:
@@ -287,18 +304,13 @@ class _ShardedExchange(_PairExchange):
         super().send(total, error)
 
 # %% ../../nbs/distributed/hierarchical.ipynb #679f911d
-Scale = Tensor | float | None  # of the loss; None: it is not scaled
+Scale = Tensor | float | None  # the loss scale; None without loss scaling
 
 
 class _ErrorFeedback:
-    "What rounding has left out on one machine."
+    "One machine's rounding errors: for the parameters at `spans` of the layout, and for the `shards` that it sums."
 
-    def __init__(
-        self,
-        spans: list[slice],  # of the parameters in the layout; none on a worker that does not round
-        shards: list[slice],  # in the layout: those that this machine sums
-        device: torch.device,
-    ) -> None:
+    def __init__(self, spans: list[slice], shards: list[slice], device: torch.device) -> None:
         self._spans, self._starts = spans, [shard.start for shard in shards]
         sizes = [spans[0].stop if spans else 0, *(shard.stop - shard.start for shard in shards)]
         self.flat = torch.zeros(sum(sizes), dtype=torch.float32, device=device)
@@ -307,7 +319,7 @@ class _ErrorFeedback:
         self.scale: Scale = None
 
     def rescale(self, scale: Scale) -> None:
-        "Follow the loss scale."
+        "Convert the errors to a new loss scale."
         before, self.scale = self.scale, scale
         if scale is not None or before is not None:
             self.flat.mul_((1.0 if scale is None else scale) / (1.0 if before is None else before))
@@ -336,16 +348,16 @@ class HierarchicalAllReduce:
 
     def __init__(
         self,
-        params: Iterable[Tensor],  # in the order of the forward pass; `takes` tells which of them it averages
-        group: dist.ProcessGroup,  # the workers
-        compression: str,  # between machines: fp32, bf16, int8, int4 or int2
-        machine: Machine | None = None,  # this worker's; None: each worker counts as a machine
-        scale: Callable[[], Scale] = loss_scale,  # gives the loss scale of the current gradients
-        segment: int | None = None,  # values in a segment; None: chosen by model size and backend
+        params: Iterable[Tensor],  # in the order of the forward pass; see `takes`
+        group: dist.ProcessGroup,
+        compression: str,  # format between machines: fp32, bf16, int8, int4 or int2
+        machine: Machine | None = None,  # this worker's machine; if None, each worker counts as one
+        scale: Callable[[], Scale] = loss_scale,  # returns the current loss scale
+        segment: int | None = None,  # values per segment; by default chosen from model size and backend
     ) -> None:
         params, ranks = list(params), dist.get_process_group_ranks(group)
         self.group, self._scale = group, scale
-        self.form = self._usual_form = GradientFormat(compression)  # the first is that of the latest pass
+        self.form = self._usual_form = GradientFormat(compression)  # `form` is bf16 during calibration
         self.device = params[0].device if params else torch.device("cpu")
         firsts, me = (machine.firsts, machine.model_rank) if machine else (ranks, ranks.index(dist.get_rank()))
         is_nccl = backend_for(self.device, group) == "nccl"
@@ -359,16 +371,16 @@ class HierarchicalAllReduce:
         for k, one in enumerate(self._segments):
             for part in one.parts:
                 self._segments_of[part.param].append(k)
+        self._machine_sum = _MachineSum(self._route)
         self._ranges = GradientRanges(compression, self.params[::-1], self.device)
         self._errors = self._new_errors()
         self._stream = SideStream(self.device)
-        self._gradients: dict[int, Tensor] = {}  # of this pass: flat, by index
+        self._gradients: dict[int, Tensor] = {}  # this pass's flat gradients, by parameter index
         self._missing: dict[int, int] = {}  # gradients still to come, for each segment that is not started
         self._exchanges: dict[int, _PairExchange] = {}  # by segment
         self._started: list[int] = []  # segments that are not decoded yet
-        self._finite: list[Tensor] = []  # of each segment that has arrived
+        self._finite: list[Tensor] = []  # whether each received segment is finite
         self._kept: Tensor | None = None  # the shards' errors before this pass, if there is a loss scale
-        self._to_first: _Transfer | None = None  # the latest segment, from a worker that is not the first
         self._tag = 0
         self._is_connected = not (is_nccl and self._segments)
         if self.form.has_feedback:
@@ -390,7 +402,7 @@ class HierarchicalAllReduce:
         return _ErrorFeedback(_spans(self.params), shards, self.device)
 
     def takes(self, param: Tensor) -> bool:
-        "Whether it averages a parameter's gradient: not in float64, and none if there is only one machine."
+        "Whether this reducer averages the parameter's gradient. It skips float64, and everything on one machine."
         return id(param) in self._index
 
     @property
@@ -432,12 +444,8 @@ class HierarchicalAllReduce:
         return kind(self._segments[k].size, self.form, self._route, self.device, self._tag + 2 * k)
 
     @torch.no_grad()
-    def add(
-        self,
-        params: Sequence[Tensor],  # that it takes
-        gradients: Sequence[Tensor],  # theirs, flat, in the parameters' memory order; `finish` leaves the mean in them
-    ) -> None:
-        "Start the segments that these gradients complete."
+    def add(self, params: Sequence[Tensor], gradients: Sequence[Tensor]) -> None:
+        "Add flat gradients, in their parameters' memory order, and start each segment that is now complete."
         for p, gradient in zip(params, gradients, strict=True):
             self._gradients[index := self._index[id(p)]] = gradient
             for k in self._segments_of[index]:
@@ -451,8 +459,7 @@ class HierarchicalAllReduce:
         "Sum a segment inside the machine, and send it."
         segment, route = self._segments[k], self._route
         values = segment.pack(self._gradients, self.device)
-        if route.inside:
-            self._sum_inside(values, route.inside, self._tag + 2 * k)
+        self._machine_sum.reduce(values, self._tag + 2 * k)
         if route.is_nccl:
             self._exchanges[k] = self._new_exchange(k)
         if self._kept is not None:
@@ -466,22 +473,6 @@ class HierarchicalAllReduce:
             self._send_back(k)
             self._receive(k)
 
-    def _sum_inside(self, values: Tensor, inside: dist.ProcessGroup, tag: int) -> None:
-        "Add the values of the machine's other workers to those of the first. Gloo's `reduce` costs twice the CPU time."
-        first, *others = dist.get_process_group_ranks(inside)
-        if self._route.is_nccl:
-            dist.reduce(values, first, group=inside)
-        elif self._route.is_first:
-            theirs = torch.empty_like(values)
-            for rank in others:
-                _Transfer({rank: theirs}, inside, tag, is_nccl=False).wait()
-                values += theirs
-        else:
-            previous, self._to_first = self._to_first, _Transfer({}, inside, tag, is_nccl=False)
-            self._to_first.send({first: values})
-            if previous:
-                previous.wait()
-
     def _send_back(self, k: int) -> None:
         if self._route.is_first:
             error = self._errors.shards[k] if self._errors.shards else self._errors.of_shards
@@ -489,7 +480,7 @@ class HierarchicalAllReduce:
                 self._exchanges[k].send_back(error)
 
     def _receive(self, k: int) -> None:
-        "Wait for a segment, and decode it unless its gradients hold the earlier errors."
+        "Wait for a segment, and decode it unless its gradient buffers hold the backup of the errors."
         exchange = self._exchanges[k]
         exchange.wait()
         if self._rounds:
@@ -517,12 +508,11 @@ class HierarchicalAllReduce:
 
     @torch.no_grad()
     def finish(self) -> None:
-        "Leave the mean in the gradients. Those that were not added count as zero."
+        "Write the mean into the added gradients. Missing gradients count as zero."
         with self._stream.after(record_event(self.device)):
             for k in list(self._missing):
                 self._start(k)
-            if self._to_first:
-                self._to_first.wait()
+            self._machine_sum.wait()
             for stage in () if self._route.is_nccl else (self._send_back, self._receive):
                 for k in list(self._started):
                     stage(k)
@@ -532,11 +522,11 @@ class HierarchicalAllReduce:
                 self._decode(k)
         self._stream.join()
         self._ranges.end_pass()
-        self._gradients, self._finite, self._kept, self._to_first = {}, [], None, None
+        self._gradients, self._finite, self._kept = {}, [], None
 
 # %% ../../nbs/distributed/hierarchical.ipynb #d645001c
 class _HookState:
-    "The buckets of a backward pass whose mean is still to come."
+    "The pending DDP buckets of a backward pass."
 
     def __init__(self, reducer: HierarchicalAllReduce, model: DistributedDataParallel) -> None:
         self.reducer = reducer
@@ -568,13 +558,13 @@ def _hierarchical_hook(state: _HookState, bucket: dist.GradBucket) -> Future[Ten
 
 
 def register_hierarchical(
-    model: DistributedDataParallel,  # without a communication hook
-    params: Iterable[Tensor],  # whose gradients it averages, in the order of the forward pass
-    compression: str,  # between machines
-    machine: Machine | None = None,  # this worker's; None: each worker counts as a machine
-    **options: Any,  # of `HierarchicalAllReduce`
+    model: DistributedDataParallel,  # must not have a communication hook yet
+    params: Iterable[Tensor],  # the trained parameters, in the order of the forward pass
+    compression: str,  # format between machines
+    machine: Machine | None = None,  # this worker's machine; if None, each worker counts as one
+    **options: Any,  # passed to `HierarchicalAllReduce`
 ) -> HierarchicalAllReduce:
-    "Have a model average its gradients by hierarchical All-Reduce."
+    "Register hierarchical All-Reduce as the model's communication hook."
     tables = (m for m in model.modules() if isinstance(m, (nn.Embedding, nn.EmbeddingBag)) and m.sparse)
     sparse = {id(p) for table in tables for p in table.parameters(recurse=False)}
     dense = [p for p in params if id(p) not in sparse]
@@ -585,14 +575,9 @@ def register_hierarchical(
 
 # %% ../../nbs/distributed/hierarchical.ipynb #0a0d5903
 class SimulatedHierarchy:
-    "The result of `HierarchicalAllReduce` for workers that take turns in this process."
+    "Computes the result of `HierarchicalAllReduce` in one process, for machines with `sizes` workers."
 
-    def __init__(
-        self,
-        params: Sequence[Tensor],  # in the order of the forward pass
-        sizes: Sequence[int],  # workers of each of two or more machines
-        compression: str,  # between machines
-    ) -> None:
+    def __init__(self, params: Sequence[Tensor], sizes: Sequence[int], compression: str) -> None:
         self.form, self._sizes, self._device = GradientFormat(compression), sizes, params[0].device
         spans = _spans(params)
         (self._segment,) = _cut(params, spans[0].stop)
@@ -613,14 +598,14 @@ class SimulatedHierarchy:
         return values
 
     def _copy_errors(self) -> list[Tensor]:
-        "As real machines keep them in their gradients: without the padding, where only int2 has an error."
+        "Back up the errors as real machines do: without the padding, where only int2 has an error."
         machines, of_sum = self._errors[: len(self._sizes)], self._errors[len(self._sizes) :]
         own = [self._segment.pack(dict(enumerate(one.state_dict()["errors"])), self._device) for one in machines]
         return own + [one.flat.clone() for one in of_sum]
 
     @torch.no_grad()
     def add(self, gradients: Sequence[Tensor], scale: Scale = None) -> None:
-        "Take the gradients of the next worker."
+        "Add the gradients of the next worker."
         if self._machine == self._worker == 0:
             for errors in self._errors:
                 errors.rescale(scale)

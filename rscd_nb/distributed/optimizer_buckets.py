@@ -20,7 +20,7 @@ from rscd_nb.distributed.replicas import shared_parameters, trained_parameters
 
 # %% ../../nbs/distributed/optimizer_buckets.ipynb #91e3cdab
 def weights_of(optimizer: Optimizer) -> Iterator[Tensor]:
-    "The parameters of all groups."
+    "The parameters of all the optimizer's groups."
     return (p for group in optimizer.param_groups for p in group["params"])
 
 
@@ -29,30 +29,30 @@ class OptimizerBuckets:
 
     def __init__(self, engine: GossipEngine) -> None:
         self._engine, self._workers, self._buckets = engine, engine.workers, engine.buckets
-        self._stepped_by: weakref.WeakKeyDictionary = weakref.WeakKeyDictionary()  # optimizer -> ids, buckets
-        self._strangers: weakref.WeakKeyDictionary = weakref.WeakKeyDictionary()  # other models' optimizer -> its size
+        self._stepped_by: weakref.WeakKeyDictionary = weakref.WeakKeyDictionary()  # -> parameter ids, buckets
+        self._unrelated: weakref.WeakKeyDictionary = weakref.WeakKeyDictionary()  # -> number of parameters
 
     def is_trained_by(self, optimizer: Optimizer) -> bool:
-        "Tell whether an optimizer holds weights of this model."
+        "Whether the optimizer holds parameters of this model."
         size = sum(len(group["params"]) for group in optimizer.param_groups)
-        if optimizer not in self._stepped_by and self._strangers.get(optimizer) != size:
+        if optimizer not in self._stepped_by and self._unrelated.get(optimizer) != size:
             trained = set(map(id, trained_parameters(self._engine.module)))
             if any(id(p) in trained for p in weights_of(optimizer)):
                 return True
-            self._strangers[optimizer] = size
+            self._unrelated[optimizer] = size
         return optimizer in self._stepped_by
 
     def buckets_of(self, optimizer: Optimizer) -> list[GossipBucket]:
-        "The buckets that an optimizer steps; those of weights that are stepped for the first time are made."
+        "Return the optimizer's buckets, creating them for parameters that are stepped for the first time."
         ids = [id(p) for p in weights_of(optimizer) if p.requires_grad]
         known, buckets = self._stepped_by.get(optimizer, (None, []))
-        if known != ids:  # a new optimizer, or one with other weights to train
+        if known != ids:  # a new optimizer, or its trained parameters have changed
             buckets = self._divide(set(ids), optimizer)
             self._stepped_by[optimizer] = ids, buckets
         return buckets
 
     def _divide(self, ids: set[int], optimizer: Optimizer) -> list[GossipBucket]:
-        "Buckets that have these weights and no others."
+        "Return buckets that hold exactly these parameters, splitting existing ones if necessary."
         partly = [b for b in self._buckets if 0 < sum(id(p) in ids for p in b.params) < len(b.params)]
         if partly:
             self._engine.end_overlap()
@@ -69,12 +69,8 @@ class OptimizerBuckets:
             self.add_buckets(new, optimizer)
         return [bucket for bucket in self._buckets if id(bucket.params[0]) in ids]
 
-    def add_buckets(
-        self,
-        named: Sequence[tuple[str, Tensor]],  # weights of one optimizer, in the order of the forward pass
-        optimizer: Optimizer | None = None,  # that one; None: it is looked for
-    ) -> None:
-        "Make buckets."
+    def add_buckets(self, named: Sequence[tuple[str, Tensor]], optimizer: Optimizer | None = None) -> None:
+        "Create buckets for parameters in the order of the forward pass. Their optimizer is looked up if not given."
         self._workers.check_alike("optimizer.step()", {f"the weight {name}": "stepped" for name, _ in named})
         stepper: Any = optimizer or next(optimizers_of(p for _, p in named), None)
         channels = 2 if shares_moment(stepper) else 1
@@ -88,7 +84,7 @@ class OptimizerBuckets:
             self.remember_weights(bucket)
 
     def remember_weights(self, bucket: GossipBucket) -> None:
-        "Have all workers begin to remember each other's weights, with those of the first."
+        "Restart the bucket's exchanges, with rank 0's weights as the reference of the compression."
         bucket.wait()
         bucket.pending, bucket.rounds_left = None, 0
         bucket.memory.pop("deferred", None)
@@ -99,7 +95,7 @@ class OptimizerBuckets:
         self._engine.begin_exchanges(bucket, reference)
 
     def by_name(self) -> dict[str, Optimizer]:
-        "All optimizers that hold weights of this model, also those within others, by class and first weight."
+        "All optimizers of this model, including wrapped ones, named by their class and first parameter."
         names = {id(p): name for name, p in shared_parameters(self._engine.module).items()}
         found = {}
         for optimizer in optimizers_of(shared_parameters(self._engine.module).values()):
