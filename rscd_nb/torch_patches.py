@@ -17,6 +17,7 @@ from functools import cache, partial, wraps
 from importlib import import_module
 from inspect import unwrap
 from multiprocessing import current_process, forkserver, util
+from multiprocessing import spawn as process_start
 from types import FunctionType, ModuleType, SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
@@ -337,6 +338,22 @@ def module_replaced(
         yield
     finally:
         modules.update(before) if before else modules.pop(name)
+
+
+@contextmanager
+def main_not_imported(target: Any) -> Generator[None]:
+    """Have processes that start meanwhile skip the main script, if their target is this package's function or class.
+
+    multiprocessing executes the script in each new process, so one without a `__main__` guard would start again there.
+    """
+    original = process_start.get_preparation_data
+
+    def without_main(name: str) -> dict[str, Any]:
+        return {key: value for key, value in original(name).items() if not key.startswith("init_main")}
+
+    is_ours = str(getattr(getattr(target, "func", target), "__module__", "")).startswith("rscd_nb.")
+    with _replaced(process_start, "get_preparation_data", without_main if is_ours else original):
+        yield
 
 
 def shorten_rendezvous_log() -> None:

@@ -34,6 +34,7 @@ from ..core import UserError, check_folder, read_json, write_atomic
 from ..files import project_folder
 from ..jobs.processes import Kernel, adopt, execute_notebook, start_forkserver
 from ..released import released_names
+from ..torch_patches import main_not_imported
 
 # %% ../../nbs/analysis/report.ipynb #edf5e7ca
 def show_figure(
@@ -149,7 +150,8 @@ def _execute_all(
     here = import_module("rscd_nb.analysis.report")  # by a name that another process finds
     execute = partial(here._execute, dict(os.environ))
     with ProcessPoolExecutor(len(notebooks), mp_context=get_context("forkserver")) as pool:
-        pages = pool.map(execute, *zip(*notebooks, strict=True))
+        with main_not_imported(execute):
+            pages = pool.map(execute, *zip(*notebooks, strict=True))
         return list(tqdm(pages, "writing pages", len(notebooks), unit="page"))
 
 # %% ../../nbs/analysis/report.ipynb #c464a05d

@@ -39,6 +39,7 @@ from tqdm import tqdm
 
 from ..console import log_stream
 from ..released import moved_names
+from ..torch_patches import main_not_imported
 from ..core import Lock, UserError, cores, own_folder, stop_if_asked, write_atomic
 from .images import CONVERTIBLE, UNREAD, Look, inspect, is_named_image
 from .layouts import not_a_folder, what_is_there
@@ -266,14 +267,16 @@ def for_all_files(
     results = []
     with pool, tqdm(total=len(paths), desc=what, unit="image", unit_scale=True, delay=np.inf if progress else 2, leave=False, file=log_stream()) as bar:
         try:
-            for part in pool.map(task, [str(root)] * len(chunks), chunks):
+            with main_not_imported(task):
+                parts = pool.map(task, [str(root)] * len(chunks), chunks)
+            for part in parts:
                 results += part
                 bar.update(len(part))
                 if progress:
                     progress(len(results))
-        except BrokenProcessPool:  # a spawned process first imports the script that called us
+        except BrokenProcessPool:
             stop_if_asked("while scanning images; run the same command to start again")  # a cluster may ask all processes of a job
-            raise UserError("a process that reads images did not start or was killed: in a script file, call this below `if __name__ == '__main__':`.") from None
+            raise UserError("a process that reads images did not start or was killed; check that memory is free, and try again.") from None
     return results
 
 # %% ../../nbs/data/12_dataset.ipynb #affde316

@@ -31,6 +31,7 @@ from PIL import Image, ImageFilter
 
 from ..core import UserError, cores, nearest
 from .rscd import CLASSES, COUNTS, surface
+from ..torch_patches import main_not_imported
 
 # %% ../../nbs/data/17_synthetic.ipynb #3a801a38
 HEIGHT, WIDTH = 360, 240  # of a photograph, px: RSCD's size, upright
@@ -620,7 +621,7 @@ def _write_all(folder: Path, jobs: list[tuple[str, str, int]], seed: int, worker
         try:
             others = set(active_children())
             with ProcessPoolExecutor(workers, mp_context=get_context("spawn")) as pool:
-                with _deaf_children():
+                with _deaf_children(), main_not_imported(task):
                     painted = [pool.submit(task, folder, chunk, seed) for chunk in chunks]
                 try:
                     for done in as_completed(painted):
@@ -629,9 +630,8 @@ def _write_all(folder: Path, jobs: list[tuple[str, str, int]], seed: int, worker
                     for process in set(active_children()) - others:
                         process.terminate()
                     raise
-        except BrokenProcessPool as error:  # a spawned process first imports the script that called us
-            advice = "call write_synthetic below `if __name__ == '__main__':` in a script file, or with workers=1"
-            raise UserError(f"A process that generates synthetic images did not start or was killed: {advice}.") from error
+        except BrokenProcessPool as error:
+            raise UserError("A process that generates synthetic images did not start or was killed: try again with fewer workers.") from error
 
 # %% ../../nbs/data/17_synthetic.ipynb #17fae705
 def _marker(root: Path) -> dict | None:

@@ -32,6 +32,7 @@ from ..config import Config
 from ..core import UserError, obey_parent, parse_network
 from .launch import WorkerDied, launch
 from .processes import call, start_forkserver, threads_each
+from ..torch_patches import main_not_imported
 
 # %% ../../nbs/jobs/53_netlab.ipynb #eabec1ee
 _BARRED = {"kernel/apparmor_restrict_unprivileged_userns": ("1", "0"), "kernel/unprivileged_userns_clone": ("0", "1"), "user/max_user_namespaces": ("0", "10000")}  # in /proc/sys: what bars user namespaces, what allows them
@@ -149,7 +150,8 @@ class Network:
         meet = {"MASTER_ADDR": self.address(0), "MASTER_PORT": "29500", "GLOO_SOCKET_IFNAME": "eth0", "NCCL_SOCKET_IFNAME": "eth0"}
         start_forkserver()
         process = get_context("forkserver").Process(target=target, args=(*args, os.environ | world | meet | variables))
-        process.start()
+        with main_not_imported(target):
+            process.start()
         return process
 
     def run_workers(
@@ -294,8 +296,10 @@ def _relay_of(net: Network, delay: float):  # raises UserError
     "Cables that delay, for a while."
     start_forkserver()
     here, there = Pipe()
-    process = get_context("forkserver").Process(target=import_module("rscd_nb.jobs.netlab")._relay, args=(net.keeper, net.machines, delay, there), daemon=True)
-    process.start()
+    relay = import_module("rscd_nb.jobs.netlab")._relay
+    process = get_context("forkserver").Process(target=relay, args=(net.keeper, net.machines, delay, there), daemon=True)
+    with main_not_imported(relay):
+        process.start()
     try:
         first_of([here, process.sentinel], 600)
         if problem := here.recv() if here.poll() else "the process that delays frames did not start.":

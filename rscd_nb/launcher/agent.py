@@ -18,7 +18,7 @@ from ..core import UserError, cores
 from .cluster import Cluster
 from .outcome import Interrupted
 from ..signals import stop_signals
-from ..torch_patches import shorten_rendezvous_log
+from ..torch_patches import main_not_imported, shorten_rendezvous_log
 
 # %% ../../nbs/launcher/agent.ipynb #7142e8c1
 @contextmanager
@@ -111,7 +111,8 @@ def run_agent(
         logs = DefaultLogsSpecs(log_dir=folder)  # torch's own folder would stay behind
         config = LaunchConfig(nproc_per_node=nproc, start_method="forkserver", logs_specs=logs, **options)
         try:
-            return elastic_launch(config, entrypoint)(*args)
+            with main_not_imported(entrypoint):
+                return elastic_launch(config, entrypoint)(*args)
         except SignalException as e:
             raise Interrupted(f"stopped by {e.sigval.name}") from None
         except DistError as e:
