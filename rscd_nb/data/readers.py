@@ -6,6 +6,7 @@
 __all__ = []
 
 # %% ../../nbs/data/readers.ipynb #1dd16554
+import ctypes
 import mmap
 import os
 import resource
@@ -124,13 +125,14 @@ def _read(request: ReadRequest, threads: ThreadPoolExecutor) -> tuple[list[np.nd
 def serve() -> None:
     "Answer requests on the socket that is this process's standard input."
     stream, messages, threads = socket.socket(fileno=0), Connection(os.dup(0)), ThreadPoolExecutor(16)
+    memfd_create = ctypes.CDLL(None).memfd_create  # conda-forge's Python may be built without os.memfd_create
     with suppress(EOFError, OSError):
         while True:
             if (found := _read(messages.recv(), threads)) is None:
                 messages.send_bytes(b"")
                 continue
             files, table = found
-            memory, longest = os.memfd_create("batch"), max(map(len, files))  # not limited by the size of /dev/shm
+            memory, longest = memfd_create(b"batch", 0), max(map(len, files))  # not limited by the size of /dev/shm
             os.ftruncate(memory, len(files) * longest)
             for row, file in enumerate(files):
                 os.pwrite(memory, file.data, row * longest)
