@@ -5,9 +5,9 @@ from functools import cache
 import torch
 from torch import Tensor, nn
 from torch.nn.functional import linear, pad
-from torchvision import models
 
 from rscd_nb.models import model as own_models
+from rscd_nb.models import resnet50 as chapter
 
 MAX_POSITIONS = 16  # of a 3 x 3 convolution's output; above this, torch's own kernel is faster
 
@@ -47,8 +47,8 @@ def _with_matmuls(model: nn.Module) -> nn.Module:
 
 
 def resnet50(num_classes: int) -> nn.Module:
-    """torchvision's ResNet-50."""
-    return _with_matmuls(models.resnet50(num_classes=num_classes))
+    """The ResNet-50 of nbs/models/resnet50.ipynb."""
+    return _with_matmuls(chapter.resnet50(num_classes=num_classes))
 
 
 def narrow_resnet(num_classes: int) -> nn.Module:

@@ -70,12 +70,28 @@ def _contents(cfg: TrainConfig, run_dir: Path) -> Iterator[tuple[Path, Path, byt
         yield path, run_dir / "own" / f"weights-{path.name}.sha256", digest.encode()
 
 # %% ../../nbs/training/own_files.ipynb #c8780c65
+_UPGRADES = {  # config/study/small_images.py of release 0.4.0 builds the same models as today's
+    b"from torchvision import models\n\nfrom rscd_nb.models import model as own_models\n": (
+        b"from rscd_nb.models import model as own_models\nfrom rscd_nb.models import resnet50 as chapter\n"
+    ),
+    b'torchvision\'s ResNet-50."""\n    return _with_matmuls(models.': (
+        b'The ResNet-50 of nbs/models/resnet50.ipynb."""\n    return _with_matmuls(chapter.'
+    ),
+}
+
+
+def _parsed(source: bytes) -> ast.Module:
+    for old, new in _UPGRADES.items():
+        source = source.replace(old, new)
+    return ast.parse(source)
+
+
 def _has_changed(copy: Path, new: bytes) -> bool:
     "Whether a file differs from the run's copy in a way that can change the result."
     if not copy.is_file() or (old := copy.read_bytes()) == new or is_from_cell(f"{copy.name}:"):  # named by its code
         return False
     try:
-        before, now = ast.parse(old), ast.parse(new)
+        before, now = _parsed(old), _parsed(new)
     except (SyntaxError, ValueError):
         return True
     words = set(re.findall(r"\w+", ast.unparse(before)))
