@@ -32,6 +32,7 @@ website:
           - files.ipynb
           - chapters.ipynb
           - exports.ipynb
+          - edits.ipynb
           - console.ipynb
           - 01_config.ipynb
           - cells.ipynb
@@ -51,6 +52,7 @@ website:
           - data/fonts.ipynb
           - data/partition.ipynb
           - data/windows.ipynb
+          - data/augmentation.ipynb
           - data/readers.ipynb
           - data/14_loader.ipynb
           - data/archives.ipynb

@@ -10,33 +10,37 @@ __all__ = ['steps_per_epoch', 'upright', 'BadImage', 'Encoded', 'RoadImages', 'L
 # %% ../../nbs/data/14_loader.ipynb #e6c3e2d7
 import ctypes
 import importlib.util
+import io
 import os
-import re
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import nullcontext
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from importlib import import_module
 from itertools import islice
 from multiprocessing import set_forkserver_preload
-from types import ModuleType
 
 import numpy as np
 import torch
 from loguru import logger
+from PIL import Image
 from torch import Tensor
 from torch.utils.data import DataLoader, Dataset, default_collate
 
 from ..config import Config
 from ..core import UserError, cores, obey_parent, patiently
+from . import pipeline
+from .augmentation import augmented, dali_reason, derived_seed, has_dali_augmentation, is_gpu_error, seeded
 from .dataset import Paths, Split
 from .images import DAMAGED, look_into
+from .partition import are_indices
 from .pipeline import MEAN, STD, dali_pipeline, epoch_order, torchvision_augment
 from .preload import known_intact
 from .readers import FileBatch, ReaderPool, ReadRequest, mapped_batch, plain_webp
 from .windows import ACROSS, DOWN, Cropping, centre_window, random_window
-from ..torch_patches import module_replaced
+from ..edits import edit_error, is_edited, wrong_result
+from ..torch_patches import main_not_imported
 
 _all_ = ["MEAN", "STD", "epoch_order", "centre_window", "random_window"]
 
@@ -160,7 +164,7 @@ class RoadImages(Dataset):
             image = (image.int() >> 8).byte()
         image = F.resized_crop(image, *this.window, size=[self.size, self.size], antialias=True)
         if self.min_scale is not None:
-            image = torchvision_augment(image)
+            image = augmented(torchvision_augment, image, derived_seed(self.seed, epoch, position))
         image = F.horizontal_flip(image) if this.flip else upright(image, this.orientation)
         return image, int(self.split.labels[position])
 
@@ -248,6 +252,9 @@ class Loader:
         "The epoch's batches from number `first` on: images (B, 3, size, size) float32 channels-last and labels (B,) int64, on the device."
         raise NotImplementedError
 
+    def close(self) -> None:
+        "End the loader's threads. It cannot be used afterwards."
+
 # %% ../../nbs/data/14_loader.ipynb #b185bf12
 class _SharedPaths(Sequence):
     "Paths in memory that processes share: a million of them take longer to send than an epoch's first batches."
@@ -305,7 +312,7 @@ class TorchvisionLoader(Loader):
             worker_init_fn=_obey, generator=torch.Generator(),  # from the global one it would draw a number, and an epoch begun twice would draw two
             multiprocessing_context=self.start if self.threads else None,
         )  # fmt: skip
-        with module_replaced("__main__", ModuleType("__main__")) if self.start else nullcontext():  # a started process would execute the main file, and train again there if nothing guards it
+        with main_not_imported(type(self.images)):
             return iter(loader)
 
     def epoch(self, epoch: int = 0, first: int = 0):
@@ -406,15 +413,21 @@ class _Files:
         return file_batch(good) if good else None
 
 # %% ../../nbs/data/14_loader.ipynb #7b26c2c7
-def _is_of_gpu(error: RuntimeError) -> bool:
-    "Tell an error of the GPU, which an earlier kernel may have caused, from one of an image."
-    return isinstance(error, (torch.OutOfMemoryError, getattr(torch, "AcceleratorError", ()))) or bool(re.search(r"CUDA (runtime|driver) API error|CUDA error|cudaError|out of memory", str(error)))
+def _blank(images: int) -> FileBatch:
+    "A batch of tiny images that any decoder reads."
+    Image.new("RGB", (16, 16)).save(file := io.BytesIO(), "JPEG")
+    return file_batch([Encoded(np.frombuffer(file.getvalue(), np.uint8), (0, 0, 16, 16), False, 0, 0)] * images)
 
 
-def _words(error: RuntimeError) -> str:
-    "Why DALI refused an image; the rest of its message is addresses. Newer ones say no more than that decoding failed, or a number."
-    found = re.search(r"failed: (.*)", str(error)) or re.search(r"encountered:\s*(.*)", str(error))
-    return re.sub(r" sample #\d+", "", found[1]).strip(" .:") if found else "refused"
+@contextmanager
+def _intact_images(function: Callable):
+    "Report DALI's errors as mistakes in a chapter's function, where the images are known to be intact."
+    try:
+        yield
+    except RuntimeError as e:
+        if is_gpu_error(e) or not is_edited(function):
+            raise
+        raise edit_error(function, f"failed in DALI on intact images ({dali_reason(e)})") from e
 
 
 class DaliLoader(Loader):
@@ -422,30 +435,52 @@ class DaliLoader(Loader):
 
     def __init__(self, *args, **kwargs):
         super().__init__(*args, **kwargs)
-        self._files = _Files(self)
+        self._files, self._training = _Files(self), self.images.min_scale is not None
+        self._augments = self._training and has_dali_augmentation(self.images.size, self.device)
+        self._function = pipeline.dali_augment if self._augments else dali_pipeline  # named in errors
+        self._seed, self._done = self._seed_of(0), 0  # of this epoch: DALI's seed, and the batches taken from DALI
         self._start()
 
+    def _seed_of(self, epoch: int) -> int:
+        "The seed of random operators. The first batch stands for the rank."
+        return derived_seed(self.images.seed, epoch, *self.order(epoch)[: self.batch_size]) if self._training else 0
+
     def _start(self) -> None:
-        self._pipe = dali_pipeline(self.images.size, self.batch_size, self.threads, self.device, depth=2, training=self.images.min_scale is not None)
+        "Build a pipeline, and advance its random operators to the next batch of the epoch."
+        with seeded(self._seed):
+            self._pipe = dali_pipeline(self.images.size, self.batch_size, self.threads, self.device, depth=2, training=self._training, seed=self._seed)
         self._queued: deque[FileBatch] = deque()  # in the pipeline
         self._is_new, self._single = True, None
+        with _intact_images(self._function):
+            for batch in [_blank(self.batch_size)] * self._done if self._augments else ():
+                self._feed(batch)
+                self._drop()
+
+    def _feed(self, batch: FileBatch) -> None:
+        if self._is_new:  # the first run takes two batches: the first is one image, and is dropped
+            feed_pipeline(self._pipe, _blank(1), run=False)
+        feed_pipeline(self._pipe, batch)
+        if self._is_new:
+            self._drop()
+            self._is_new = False
+
+    def _drop(self) -> None:
+        self._pipe.share_outputs()
+        self._pipe.release_outputs()
 
     def _schedule(self, batch: FileBatch) -> None:
         "Hand DALI a batch to work on in the background."
-        if self._is_new:  # the first run takes two batches: the first is one image, and is dropped
-            feed_pipeline(self._pipe, FileBatch(*(column[:1] for column in batch)), run=False)
         self._queued.append(batch)
-        feed_pipeline(self._pipe, batch)
-        if self._is_new:
-            self._pipe.share_outputs()
-            self._pipe.release_outputs()
-            self._is_new = False
+        self._feed(batch)
 
     def _take(self) -> Tensor:  # (B, 3, size, size), channels-last
         "The batch that DALI has finished, copied out of its buffer."
         from nvidia.dali.plugin.pytorch import feed_ndarray
+        from nvidia.dali.types import FLOAT
 
         output = self._pipe.share_outputs()[0].as_tensor()
+        if output.dtype != FLOAT or list(output.shape()[3:]) != [3]:
+            raise edit_error(dali_pipeline, f"yields {output.dtype.name.lower()} of shape {tuple(output.shape())} instead of float32 of shape (B, size, size, 3)")
         images = torch.empty(output.shape(), device=self.device)
         if self.device.type == "cuda":
             feed_ndarray(output, images, cuda_stream=torch.cuda.current_stream())
@@ -461,17 +496,26 @@ class DaliLoader(Loader):
             images[those] = upright(images[those], orientation)
         return images
 
+    def _decoder(self):
+        "A pipeline for single images, without augmentation, that is known to work."
+        pipe = dali_pipeline(self.images.size, 1, 1, self.device, training=False)
+        with _intact_images(dali_pipeline):
+            feed_pipeline(pipe, _blank(1))
+            pipe.share_outputs()
+        pipe.release_outputs()
+        return pipe
+
     def _alone(self, position: int, epoch: int) -> Encoded:  # raises BadImage
         "An image that DALI decodes when it has no other."
         this = self.images.encoded(position, epoch)
-        pipe, self._single = self._single or dali_pipeline(self.images.size, 1, 1, self.device), None  # an error breaks it
+        pipe, self._single = self._single or self._decoder(), None  # an error breaks it
         feed_pipeline(pipe, file_batch([this]))
         try:
             pipe.share_outputs()
         except RuntimeError as e:
-            if _is_of_gpu(e):
+            if is_gpu_error(e):
                 raise
-            raise self.images.bad(position, f"DALI: {_words(e)}") from None
+            raise self.images.bad(position, f"DALI: {dali_reason(e)}") from None
         pipe.release_outputs()
         self._single = pipe
         return this
@@ -480,8 +524,8 @@ class DaliLoader(Loader):
         "DALI gives up all its batches for one bad image and does not say which: find it, and start again without."
         mended = [self._files.without_bad([self.images.sound(self._alone, *key) for key in batch.keys.tolist()]) for batch in self._queued]
         self._start()
-        for batch in mended:
-            if batch:
+        with _intact_images(self._function):
+            for batch in filter(None, mended):
                 self._schedule(batch)
 
     def _fill(self, batches: Iterator[FileBatch]) -> None:
@@ -490,22 +534,26 @@ class DaliLoader(Loader):
             try:
                 self._schedule(batch)
             except RuntimeError as e:
-                if _is_of_gpu(e) or not self._queued:
+                if is_gpu_error(e) or not self._queued:
                     raise
                 self._mend()
 
     def epoch(self, epoch: int = 0, first: int = 0):
-        if self._queued:  # the last epoch was left early
+        if self._augments:
+            self._seed, self._done = self._seed_of(epoch), first
+        if self._augments or self._queued:  # the last epoch may have been left early
             self._start()
         self._fill(batches := self._files.batches(self._key_arrays(epoch, first)))
         while self._queued:
             try:
                 images = self._take()
             except RuntimeError as e:
-                if _is_of_gpu(e):
+                if is_gpu_error(e):
                     raise
                 self._mend()
-                images = self._take() if self._queued else None
+                with _intact_images(self._function):
+                    images = self._take() if self._queued else None
+            self._done += 1
             batch = self._queued.popleft() if self._queued else None
             self._fill(batches)
             if batch:
@@ -513,6 +561,10 @@ class DaliLoader(Loader):
                 yield self._upright(images, batch.orientations), labels.to(self.device, non_blocking=True)
         if self._files.error:
             raise self._files.error
+
+    def close(self) -> None:
+        self._files.threads.shutdown(cancel_futures=True)
+        self._pipe = self._single = None
 
 # %% ../../nbs/data/14_loader.ipynb #9cdaeb6e
 def loader_class(
@@ -556,8 +608,11 @@ def train_loader(
     images = RoadImages(split, t.crop, t.val_resize, t.min_scale, t.seed, cfg.data.on_bad_image == "skip", pools, _checked(split), upright)
 
     def order(epoch):
-        each = [epoch_order(shard, steps * own, t.seed, epoch, rank).reshape(steps, own) for rank, shard in shards.items()]
-        positions = np.concatenate(each, axis=1).flatten()
+        each = [epoch_order(shard, steps * own, t.seed, epoch, rank) for rank, shard in shards.items()]
+        for found in each:
+            if not are_indices(found, len(split)) or len(found) != steps * own:
+                raise wrong_result(epoch_order, found, f"{steps * own} integer indices below {len(split)}")
+        positions = np.concatenate([found.reshape(steps, own) for found in each], axis=1).flatten()
         if epoch and reshuffles(cfg):
             return np.random.default_rng([t.seed, epoch, cfg.data.partition_seed, 2]).permutation(len(split))[positions]
         return positions

@@ -7,13 +7,15 @@ __all__ = ['by_classes', 'shares', 'shortened', 'draw_partition', 'save_partitio
 
 # %% ../../nbs/data/partition.ipynb #e637b4de
 import io
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import wraps
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from ..core import UserError, write_atomic
+from ..edits import edit_error, editable
 from ..released import moved_names
 
 if TYPE_CHECKING:
@@ -31,6 +33,30 @@ def in_parts(
     "Cut an array into parts that are to each other as the sizes."
     ends = np.cumsum(sizes) / np.sum(sizes)
     return np.split(positions, np.round(ends[:-1] * len(positions)).astype(np.int64))
+
+# %% ../../nbs/data/partition.ipynb #a9f5cd4d
+def are_indices(found: Any, n_images: int) -> bool:
+    "Whether a value is a one-dimensional array of indices into a split."
+    is_array = isinstance(found, np.ndarray) and found.ndim == 1 and found.dtype.kind in "iu"
+    return is_array and bool(((found >= 0) & (found < n_images)).all())
+
+
+def editable_partition(function: Callable[..., list[np.ndarray]]) -> Callable[..., list[np.ndarray]]:
+    "`editable` for the data pipeline's partitioning functions; also checks that every worker gets a valid shard."
+    function = editable(function)
+
+    @wraps(function)
+    def checked(labels: np.ndarray, world_size: int, *args: Any, **kwargs: Any) -> list[np.ndarray]:
+        shards, n_images = function(labels, world_size, *args, **kwargs), len(labels)
+        if len(shards) != world_size:
+            raise edit_error(function, f"returned {len(shards)} shards for {world_size} workers")
+        for rank, shard in enumerate(shards):
+            if not are_indices(shard, n_images) or (len(shard) == 0 and n_images >= world_size):
+                expected = f"a non-empty array of integer indices below {n_images}"
+                raise edit_error(function, f"returned a shard for worker {rank} that is not {expected}")
+        return shards
+
+    return checked
 
 # %% ../../nbs/data/partition.ipynb #94be9a68
 def class_members(labels: np.ndarray) -> list[tuple[int, np.ndarray]]:

@@ -18,47 +18,51 @@ import numpy as np
 from ..config import DataConfig
 from ..core import UserError
 from .dataset import RoadData, data_set_of, list_images, log_listing, select_images
-from .partition import by_classes, class_members, in_parts, shards_of
+from .partition import by_classes, class_members, editable_partition, in_parts, shards_of
+from ..edits import editable
 
 if TYPE_CHECKING:  # listing a folder does not load torch
     import torch
 
 # %% ../../nbs/data/pipeline.ipynb #1f769b56
+@editable
 def read_dataset(
     root: str | Path,  # folder with train/<class>/ and val/<class>/, or RSCD as distributed
-    on_bad_image: Literal["stop", "skip"] = "stop",  # skip: leave out what cannot be used
-    trained_on: str = "",  # `RoadData.digest` of a run that resumes: it keeps the images that it began with
-) -> RoadData:  # raises UserError for what can be seen without decoding
-    "List the images of a data set and their labels, checked."
+    on_bad_image: Literal["stop", "skip"] = "stop",  # raise UserError for an invalid file, or leave it out
+    trained_on: str = "",  # when resuming: the run's `RoadData.digest`, to select the same images
+) -> RoadData:
+    "List a dataset's image paths and labels, and check the file headers."
     root = Path(root)
     files = list_images(root)  # a pyarrow table with path, split, label and problem
     images = select_images(root, files, on_bad_image, trained_on)
-    data = data_set_of(root, images)  # numbers the classes, and cuts the table into splits
+    data = data_set_of(root, images)  # assigns class indices, and separates the splits
     log_listing(data, files, trained_on)
     return data
 
 # %% ../../nbs/data/pipeline.ipynb #9cb302b4
+@editable_partition
 def iid(
-    labels: np.ndarray,  # (N,) of all training images
-    world_size: int,  # workers
-    rng: np.random.Generator,  # deals the images
-    images: Sequence[int] | None = None,  # each worker's batch size; None: equal
-) -> list[np.ndarray]:  # sorted positions for each worker, disjoint, together all N
-    "Shards of equal size, or as large as the workers' part of a step, with equal class shares up to chance."
+    labels: np.ndarray,  # (N,), class index of each training image
+    world_size: int,
+    rng: np.random.Generator,
+    images: Sequence[int] | None = None,  # per-worker batch sizes, if they differ
+) -> list[np.ndarray]:  # sorted image indices for each rank
+    "Split the images uniformly at random, into shards proportional to the workers' batch sizes."
     order = rng.permutation(len(labels))
     if images:
         return [np.sort(part) for part in in_parts(order, images)]
     return [np.sort(order[rank::world_size]) for rank in range(world_size)]
 
 # %% ../../nbs/data/pipeline.ipynb #a07c71d5
+@editable_partition
 def dirichlet(
-    labels: np.ndarray,  # (N,) of all training images
-    world_size: int,  # workers
-    rng: np.random.Generator,  # draws the shares and deals the images
-    alpha: float,  # concentration, > 0: small means skewed
-    images: Sequence[int] | None = None,  # as for `iid`
-) -> list[np.ndarray]:  # sorted positions for each worker, disjoint, together all N, none empty
-    "Shards with label skew."
+    labels: np.ndarray,  # (N,), class index of each training image
+    world_size: int,
+    rng: np.random.Generator,
+    alpha: float,  # concentration; smaller values give more skew
+    images: Sequence[int] | None = None,  # per-worker batch sizes, if they differ
+) -> list[np.ndarray]:  # sorted image indices for each rank
+    "Split each class among the workers in proportions drawn from a Dirichlet distribution."
     if math.isinf(alpha):
         return iid(labels, world_size, rng, images)
     owner = np.empty(len(labels), dtype=np.int64)
@@ -70,16 +74,17 @@ def dirichlet(
         cuts = np.round(np.cumsum(shares)[:-1] * len(members)).astype(np.int64)
         for rank, chunk in enumerate(np.split(members, cuts)):
             owner[chunk] = rank
-    return shards_of(owner, world_size, rng)  # a worker without images gets one
+    return shards_of(owner, world_size, rng)  # moves one image to any worker that has none
 
 # %% ../../nbs/data/pipeline.ipynb #53f0e3f3
+@editable_partition
 def partition(
-    labels: np.ndarray,  # (N,) of all training images
-    world_size: int,  # workers
-    cfg: DataConfig,  # names the split and its seed
-    images: Sequence[int] | None = None,  # as for `iid`
-) -> list[np.ndarray]:  # sorted positions for each worker; raises UserError
-    "Split the training images as the configuration says: the same on every rank, whatever the strategy."
+    labels: np.ndarray,  # (N,), class index of each training image
+    world_size: int,
+    cfg: DataConfig,
+    images: Sequence[int] | None = None,  # per-worker batch sizes, if they differ
+) -> list[np.ndarray]:  # sorted image indices for each rank
+    "Split the training images by the method in `cfg.partition`. Every rank computes the same shards."
     if world_size > len(labels):
         raise UserError(
             f"{world_size} workers cannot share {len(labels)} training images; "
@@ -93,36 +98,39 @@ def partition(
     return iid(labels, world_size, rng, images)
 
 # %% ../../nbs/data/pipeline.ipynb #96a0e726
+@editable
 def epoch_order(
-    shard: np.ndarray,  # the worker's positions in the training split
-    count: int,  # images wanted
-    seed: int,  # the run's
-    epoch: int,  # from 0
-    rank: int,  # of the worker
-) -> np.ndarray:  # (count,) positions: whole permutations of the shard, the last one cut short
-    "The order in which a worker sees its images, a function of its arguments alone."
+    shard: np.ndarray,  # this worker's image indices
+    count: int,  # number of samples to draw
+    seed: int,
+    epoch: int,
+    rank: int,
+) -> np.ndarray:  # (count,), image indices
+    "A worker's sample order for one epoch: permutations of its shard, concatenated and truncated to `count`."
     rng = np.random.default_rng([seed, epoch, rank])
     rounds = max(1, -(-count // len(shard)))
     return np.concatenate([rng.permutation(shard) for _ in range(rounds)])[:count]
 
 # %% ../../nbs/data/pipeline.ipynb #685a2a0b
-MEAN, STD = (0.485, 0.456, 0.406), (0.229, 0.224, 0.225)  # ImageNet's, of RGB in [0, 1]
+MEAN, STD = (0.485, 0.456, 0.406), (0.229, 0.224, 0.225)  # ImageNet statistics, for RGB in [0, 1]
 
 # %% ../../nbs/data/pipeline.ipynb #8bc2990a
+@editable
 def dali_pipeline(
-    size: int,  # side of the crops, pixels
-    batch_size: int,  # at most
-    threads: int,  # that decode
-    device: "torch.device",  # of the result
-    upto: str = "normalise",  # a benchmark stops earlier, after "decode" or "resize"
-    depth: int = 1,  # batches in flight
-    training: bool = True,  # apply `dali_augment`
-) -> Any:  # a DALI pipeline that yields images (B, size, size, 3), float32
-    "Decode a crop of each file, resize, augment, flip and normalize."
+    size: int,  # height and width of the output, in pixels
+    batch_size: int,  # maximum batch size
+    threads: int,  # number of decoding threads
+    device: "torch.device",
+    upto: str = "normalise",  # last stage; benchmarks stop after "decode" or "resize"
+    depth: int = 1,  # number of batches to prefetch
+    training: bool = True,  # whether to apply `dali_augment`
+    seed: int | None = None,  # for random operators
+) -> Any:  # a DALI pipeline that yields float32 images, (B, size, size, 3)
+    "Decode a crop of each file, then resize, augment, flip and normalize it."
     from nvidia.dali import Pipeline, fn, types
 
     on_gpu = device.type == "cuda"
-    pipe = Pipeline(batch_size, threads, device.index or 0 if on_gpu else None, prefetch_queue_depth=depth)
+    pipe = Pipeline(batch_size, threads, device.index or 0 if on_gpu else None, seed, prefetch_queue_depth=depth)
     with pipe:
         table = fn.external_source(name="table")  # one row per image, see `FileBatch`
         corner, shape, flip, length = table[2:4], table[4:6], fn.cast(table[6], dtype=types.INT32), table[8]
@@ -146,7 +154,7 @@ def dali_pipeline(
 
 # %% ../../nbs/data/pipeline.ipynb #5999a615
 def _decoder_options() -> dict:
-    "Crops in pixels of the stored image, in RGB. Newer decoders would apply EXIF orientation, which the loader does."
+    "Decoder arguments: RGB output, crop windows in pixels, and no EXIF rotation, which the loader applies."
     from nvidia.dali import backend, types
 
     options = dict(axes=[0, 1], normalized_anchor=False, normalized_shape=False, output_type=types.RGB)
@@ -154,15 +162,17 @@ def _decoder_options() -> dict:
     return options | ({"adjust_orientation": False} if turns else {})
 
 # %% ../../nbs/data/pipeline.ipynb #fc07c157
+@editable
 def dali_augment(
-    images: Any,  # DALI's node for the resized crops, each (size, size, 3), uint8
-) -> Any:
-    "Augment training images beyond crop and flip. The study does not."
+    images: Any,  # a DALI DataNode of resized crops, each uint8, (size, size, 3)
+) -> Any:  # same shape and dtype
+    "Extra augmentation of training images in the DALI loader. The study uses none."
     return images
 
 
+@editable
 def torchvision_augment(
-    image: "torch.Tensor",  # a resized crop, (3, size, size), uint8
-) -> "torch.Tensor":
-    "The counterpart of `dali_augment` for the torchvision loader."
+    image: "torch.Tensor",  # a resized crop, uint8, (3, size, size)
+) -> "torch.Tensor":  # same shape and dtype
+    "Extra augmentation of training images in the torchvision loader."
     return image

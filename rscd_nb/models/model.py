@@ -107,13 +107,17 @@ def cifar_resnet(
 
 # %% ../../nbs/models/model.ipynb #c54e40bf
 def construct(make: Callable[[TrainConfig, int], nn.Module], cfg: TrainConfig, n_classes: int) -> nn.Module:
-    "Call a constructor from `find_model`; raises UserError if a custom one fails or returns no module."
+    "Call a constructor from `find_model`; raises UserError if it rejects the settings or returns no module."
     expected = f"train.model {cfg.model}: FUNCTION(num_classes={n_classes}) must return a torch module"
     try:
         model = make(cfg, n_classes)
+    except UserError:
+        raise
     except Exception as e:
         if is_own(cfg.model):
             raise UserError(f"{expected}, but: {type(e).__name__}: {e}.") from None
+        if isinstance(e, (AssertionError, ValueError)):  # such as a crop that is no multiple of a ViT's patch size
+            raise UserError(f"train.model {cfg.model} cannot be built ({e}); change crop, width or model.") from None
         raise
     if not isinstance(model, nn.Module):
         raise UserError(f"{expected}, not {type(model).__name__}.")

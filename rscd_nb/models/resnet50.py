@@ -14,33 +14,34 @@ import torch
 import torchvision
 from torch import Tensor, nn
 from torch.optim import SGD, Adam, AdamW, Optimizer
-from torch.optim.lr_scheduler import LambdaLR
+from torch.optim.lr_scheduler import LambdaLR, LRScheduler
 from torchvision.models.resnet import Bottleneck, ResNet
 
 from ..config import TrainConfig
 from ..core import find, is_own
+from ..edits import editable
 from .gpt import GPT
 from .model import cifar_resnet, construct, narrow_resnet, resnet9
 from .optim import adam_variant, fill_momentum, lr_scale
 
 # %% ../../nbs/models/resnet50.ipynb #280d2acf
-def resnet50(
-    num_classes: int,  # outputs
-) -> nn.Module:  # maps (B, 3, H, W) to logits (B, num_classes)
-    "ResNet-50 (He et al. 2016, arXiv 1512.03385) with random weights."
+@editable
+def resnet50(num_classes: int) -> nn.Module:  # maps images (B, 3, H, W) to logits (B, num_classes)
+    "ResNet-50 (He et al. 2016, arXiv 1512.03385), randomly initialized."
     return ResNet(
         block=Bottleneck,  # 1x1, 3x3 and 1x1 convolutions, added to the block's input
         layers=[3, 4, 6, 3],  # blocks in each stage
         num_classes=num_classes,
         norm_layer=nn.BatchNorm2d,
-        zero_init_residual=False,  # True starts each block as its shortcut alone
+        zero_init_residual=False,  # True initializes each block's residual branch to zero
     )
 
 # %% ../../nbs/models/resnet50.ipynb #121a0181
+@editable
 def find_model(
     name: str,  # such as resnet50, narrow_resnet, vit_b_16 or FILE.py:FUNCTION
-) -> Callable[[TrainConfig, int], nn.Module]:  # (configuration, outputs) -> model; raises UserError
-    "A model's constructor. A custom one is called as FUNCTION(num_classes=...)."
+) -> Callable[[TrainConfig, int], nn.Module]:  # takes the configuration and the number of classes
+    "Look up a model constructor by name. A custom one is called as FUNCTION(num_classes=...)."
     zoo = torchvision.models
     known: dict[str, Callable] = {name: partial(zoo.get_model, name, weights=None) for name in zoo.list_models(zoo)}
     known |= {f"resnet{6 * depth + 2}": partial(cifar_resnet, depth=depth) for depth in (1, 3, 5, 9)}
@@ -50,24 +51,22 @@ def find_model(
         return lambda cfg, n_classes: make(n_classes, cfg.width, cfg.depth, cfg.norm)
     if name == "resnet9":
         return lambda cfg, n_classes: make(n_classes, cfg.width)
-    if name == "gpt":  # for benchmarks; it reads characters
+    if name == "gpt":  # a character-level language model, for benchmarks
         return lambda cfg, n_classes: make(n_classes, context=cfg.crop)
     if name.startswith("vit") and not is_own(name):
         return lambda cfg, n_classes: make(num_classes=n_classes, image_size=cfg.crop)
     return lambda cfg, n_classes: make(num_classes=n_classes)
 
 # %% ../../nbs/models/resnet50.ipynb #ce40ba94
-def make_model(
-    cfg: TrainConfig,  # names the model, its input size and its seed
-    n_classes: int,  # outputs
-) -> nn.Module:  # float32, channels-last, on the CPU; maps (B, 3, crop, crop) to logits (B, n_classes)
-    "The model with initial weights that depend on `cfg.seed` alone."
+@editable
+def make_model(cfg: TrainConfig, n_classes: int) -> nn.Module:
+    "Build `cfg.model` on the CPU in channels-last format, with initial weights that depend only on `cfg.seed`."
     make = find_model(cfg.model)
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(cfg.seed)
         model = construct(make, cfg, n_classes)
     for t in (*model.parameters(), *model.buffers()):
-        dense = t.data.clone(memory_format=torch.preserve_format)  # it may be a slice of another tensor
+        dense = t.data.clone(memory_format=torch.preserve_format)  # it may be a view of another tensor
         t.data = dense.to(memory_format=torch.channels_last) if t.ndim == 4 else dense
     return model
 
@@ -75,10 +74,9 @@ def make_model(
 NORMS = (nn.modules.batchnorm._NormBase, nn.LayerNorm, nn.GroupNorm, nn.RMSNorm)
 
 
-def no_decay(
-    model: nn.Module,  # any
-) -> frozenset[str]:
-    "Names of the parameters that get no weight decay: all of a normalisation layer's, and every vector (biases)."
+@editable
+def no_decay(model: nn.Module) -> frozenset[str]:
+    "Names of the parameters without weight decay: those of normalization layers, and all vectors, such as biases."
     return frozenset(
         f"{prefix}.{name}".lstrip(".")
         for prefix, module in model.named_modules()
@@ -87,13 +85,14 @@ def no_decay(
     )
 
 # %% ../../nbs/models/resnet50.ipynb #b9b8c130
+@editable
 def make_optimizer(
-    named: list[tuple[str, Tensor]],  # parameters with the names they have in the model; any part of it
-    cfg: TrainConfig,  # names the rule
-    exempt: frozenset[str],  # `no_decay` of the model
-    alone: int = 1,  # workers that each take a step of their own; 1 if they take one together
+    named: list[tuple[str, Tensor]],  # `model.named_parameters()`, or one bucket of them
+    cfg: TrainConfig,
+    exempt: frozenset[str],  # names of the parameters without weight decay
+    alone: int = 1,  # number of replicas that step independently; 1 for All-Reduce
 ) -> Optimizer:
-    "The configured update rule for these parameters."
+    "Create `cfg.optimizer`, with one parameter group with weight decay and one without."
     decayed = [p for name, p in named if name not in exempt]
     plain = [p for name, p in named if name in exempt]
     groups = [{"params": decayed, "weight_decay": cfg.weight_decay}, {"params": plain, "weight_decay": 0.0}]
@@ -109,12 +108,13 @@ def make_optimizer(
     return {"adam": Adam, "adamw": AdamW}[cfg.optimizer](groups, lr=lr, betas=betas, fused=True)
 
 # %% ../../nbs/models/resnet50.ipynb #b5c11a53
+@editable
 def lr_factor(
-    step: int,  # updates made so far
-    cfg: TrainConfig,  # has the schedule
-    steps_per_epoch: int,  # updates
-) -> float:  # learning rate as a share of cfg.lr
-    "Linear warm-up, then cosine (Loshchilov and Hutter 2017, arXiv 1608.03983)."
+    step: int,  # number of optimizer steps so far
+    cfg: TrainConfig,
+    steps_per_epoch: int,
+) -> float:  # multiplies the optimizer's initial learning rate
+    "Linear warm-up, then cosine decay (Loshchilov and Hutter 2017, arXiv 1608.03983)."
     warmup, total = round(cfg.warmup_epochs * steps_per_epoch), cfg.epochs * steps_per_epoch
     if step < warmup:
         return cfg.warmup_factor + (1 - cfg.warmup_factor) * step / warmup
@@ -123,10 +123,7 @@ def lr_factor(
     return floor + (1 - floor) * (1 + math.cos(math.pi * progress)) / 2
 
 
-def make_scheduler(
-    optimizer: Optimizer,  # its learning rate is changed
-    cfg: TrainConfig,  # has the schedule
-    steps_per_epoch: int,  # updates
-) -> LambdaLR:
-    "The schedule as torch wants it: step it once after every update."
+@editable
+def make_scheduler(optimizer: Optimizer, cfg: TrainConfig, steps_per_epoch: int) -> LRScheduler:
+    "Create the learning rate scheduler. Call its `step` after every optimizer step."
     return LambdaLR(optimizer, lambda step: lr_factor(step, cfg, steps_per_epoch))
