@@ -1,0 +1,91 @@
+"""Editing, exporting and upgrading the chapters, in a copy of the project."""
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+import unittest
+from pathlib import Path
+from textwrap import indent
+
+import nbformat
+from execute import ROOT
+
+from rscd_nb.data.synthetic import write_synthetic
+
+SWEEP = "data = ['data.toml']\ntrain = ['small.toml']\n"
+SMALL = """model = "narrow_resnet"\nwidth = 8\ncrop = 16\nval_resize = 18\nval_crop = 16\nbn_images = 16
+batch_size = 16\nepochs = 1\nwarmup_epochs = 0\nsimulate = 2\ndevice = "cpu"\nwandb = false\n"""
+EXPORT_AFTER_IMPORT = """
+from pathlib import Path
+from rscd_nb.data import pipeline
+Path(pipeline.__file__).write_text(Path(pipeline.__file__).read_text().replace("0.485", "0.5"))
+from rscd_nb.training.run_code import current_edits, warn_of_unused_edits
+warn_of_unused_edits()
+print(current_edits())
+from importlib import reload
+reload(pipeline)
+print(list(current_edits()))
+"""
+
+
+class EditedChapter(unittest.TestCase):
+    """Each test has a copy of the package."""
+
+    def setUp(self):
+        self.project = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        for name in ("rscd_nb", ".ci", "nbs/experiments"):
+            shutil.copytree(ROOT / name, self.project / name)
+
+    def python(self, *args: str) -> str:
+        """The output of Python in the copy."""
+        env = os.environ | {"PYTHONPATH": str(self.project)}
+        done = subprocess.run([sys.executable, *args], cwd=self.project, env=env, capture_output=True, text=True)
+        self.assertEqual(done.returncode, 0, done.stderr[-3000:])
+        return done.stdout + done.stderr
+
+    def edit(self, module: str, old: str, new: str) -> None:
+        path = self.project / "rscd_nb" / module
+        self.assertIn(old, path.read_text())
+        path.write_text(path.read_text().replace(old, new))
+
+    def test_sweep_trains_again_after_an_edit_but_not_after_an_upgrade(self):
+        write_synthetic(self.project / "roads", train=54, val=27)
+        for name, text in {"sweep.toml": SWEEP, "small.toml": SMALL, "data.toml": "root = 'roads'"}.items():
+            (self.project / name).write_text(text)
+        sweep = "-m", "rscd_nb.cli", "sweep", "sweep.toml", "--list"
+        train = "-m", "rscd_nb.cli", "train", "--sweep", "sweep.toml", "--cell", "0"
+        self.python(*train)
+        self.edit("models/resnet50.py", "math.cos(math.pi * progress)", "math.cos(progress * math.pi)")
+        self.python(".ci/chapters.py")  # an upgrade brings new code with new digests
+        self.edit("training/train.py", '    "Run the forward pass', '    # a comment\n    "Do the forward pass')
+        self.assertIn("1 of 1 runs have finished", self.python(*sweep))
+
+        self.edit("training/train.py", "worker.backward(loss)", "worker.backward(-loss)")
+        self.assertRegex(self.python(*sweep), r"(?s)0 of 1 runs .*train_step in nbs/training/train.ipynb")
+        self.assertIn("train_step in nbs/training/train.ipynb", self.python(*train))
+        self.assertEqual(len(list(self.project.glob("runs/*/record.json"))), 2)
+        (kept,) = self.project.glob("runs/*-edit*/own/edits.py")
+        self.assertIn("worker.backward(-loss)", kept.read_text())
+
+    def test_process_knows_the_code_that_it_imported(self):
+        said = self.python("-c", EXPORT_AFTER_IMPORT)
+        self.assertIn("{}\n['data.pipeline.MEAN, STD']\n", said)
+        self.assertIn("nbs/data/pipeline.ipynb has changed since this process imported it", said)
+
+    def test_suggested_edits_survive_run_all(self):
+        notebook = nbformat.read(ROOT / "nbs/training/train.ipynb", 4)
+        prose = "\n".join(cell.source for cell in notebook.cells if cell.cell_type == "markdown")
+        (mixup,), (clip,) = re.findall(r"(?s)```python\n(.*?)```", prose), re.findall(r"`(nn.utils.clip.*?)`", prose)
+        (step,) = [cell for cell in notebook.cells if "def train_step" in cell.source]
+        step.source = re.sub(r" +logits = worker.*\n.*\n", indent(mixup, " " * 12), step.source)
+        step.source = step.source.replace("worker.finish()", f"{clip}; worker.finish()")
+        last = """
+test_eq(list(record["edits"]), ["training.train.train_step"])
+test_eq(resumed["final"], record["final"])
+"""
+        notebook.cells.append(nbformat.v4.new_code_cell(last))
+        nbformat.write(notebook, self.project / "edited.ipynb")
+        self.python("-m", "papermill", "edited.ipynb", "out.ipynb")
