@@ -210,7 +210,7 @@ _SETTINGS = {  # in a key -> for a reader
     "adjusted logits": "logit adjustment",
     "group norm": "GroupNorm",
     "FixBN": "FixBN",
-    "(edit[0-9a-f]{6})": r"\1",
+    "(edit_[0-9a-f]{6})": r"\1",
 }
 
 

@@ -110,7 +110,7 @@ class Fit(unittest.TestCase):
         self.assertEqual((plain["edits"], list(negated["edits"])), ({}, ["training.train.train_step"]))
         self.assertNotEqual(plain["final"], negated["final"])
         self.assertEqual(chapter.train(cfg, find_run(cfg, 1, runs)), plain)
-        self.assertRegex(" | ".join(run_labels([first, second])), r"code=as shipped \| code=edit\w{6} \(train_step\)")
+        self.assertRegex(" | ".join(run_labels([first, second])), r"code=as shipped \| code=edit_\w{6} \(train_step\)")
         self.assertEqual(outcomes(load_runs(runs))["seeds"].tolist(), [1, 1])
 
     def test_interrupt_is_short_leaves_no_threads_and_resumes(self):

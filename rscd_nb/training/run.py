@@ -65,7 +65,8 @@ def _interruption(run_dir: Path) -> KeyboardInterrupt:
 class Run:
     "One worker's part in an experiment. Creating it checks the configuration, and reads and partitions the data."
 
-    track: Tracker  # from `wrap` on
+    track: Tracker  # set by `wrap`, as is the model
+    _model: nn.Module
 
     def __init__(
         self,

@@ -110,8 +110,8 @@ def current_edits() -> dict[str, str]:
 
 # %% ../../nbs/training/run_code.ipynb #b7941d8a
 def edit_tag(edits: dict[str, str]) -> str:
-    "The word that marks a run with these edits, such as `edit3fa2c1`; empty without edits."
-    return f"edit{short_digest(sorted(edits.items()))[:6]}" if edits else ""
+    "The word that marks a run with these edits, such as `edit_3fa2c1`; empty without edits."
+    return f"edit_{short_digest(sorted(edits.items()))[:6]}" if edits else ""
 
 
 def _notebook(chapter: str) -> str:
