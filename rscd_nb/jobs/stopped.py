@@ -16,6 +16,7 @@ from loguru import logger
 
 from ..config import Config, read_config
 from ..core import UserError, is_held
+from .run_names import run_id
 
 # %% ../../nbs/jobs/stopped.ipynb #09240d21
 _SHORT = {"--simulate": "train.simulate"}  # options that stand for a key
@@ -59,7 +60,7 @@ def mention_stopped(
     if Path(sys.argv[0]).name not in ("rscd", "cli.py") or sys.argv[1:2] != ["train"] or run_dir.exists():
         return
     found = []
-    family = re.sub(r"(.+)-[wv]\d+-s\d+-.*", r"\1", run_dir.name)  # the same data, training file and code
+    family = run_id(cfg, processes).rsplit("-", 3)[0]  # the same data, training file and code
     for config in run_dir.parent.glob(f"{escape(family)}-[wv]*/config.toml"):
         folder, steps = config.parent, [int(path.name[5:]) for path in config.parent.glob("checkpoints/step-*[0-9]")]
         workers = re.search(rf"-([wv])(\d+)-s\d+-[0-9a-f]{{8}}{re.escape(suffix)}$", folder.name)

@@ -106,7 +106,7 @@ class Trainer:
         _balance(run, parallel, self.state)
         self.loaders = _attach_data(run, parallel, self.state)
         for loader in self.loaders:
-            run.on_error.callback(getattr(loader, "close", bool))
+            run.on_error.callback(loader.close)
         self.checkpointer = Checkpointer(run.folder, parallel, self.state)
         if self.state.is_new and parallel.steps:  # a machine that joined would have nothing if the others were lost
             self.checkpointer.save()
