@@ -21,6 +21,7 @@ from ..core import UserError
 from .bucket import FlatBucket, split_by_size
 from .compression import in_memory_order
 from .devices import copy_each
+from .gradient_ranges import LONG_CALIBRATION
 from .hierarchical import HierarchicalAllReduce
 from .process_group import note_progress
 from .replicas import trained_parameters
@@ -213,7 +214,7 @@ class _Compressed:
     def __init__(
         self, params: list[Tensor], group: dist.ProcessGroup, compression: str, machine: Machine | None
     ) -> None:
-        self.reducer = HierarchicalAllReduce(params, group, compression, machine)
+        self.reducer = HierarchicalAllReduce(params, group, compression, machine, max_calibration=LONG_CALIBRATION)
         self.params = self.reducer.params
         self._flags = torch.zeros(len(self.params), dtype=torch.float32, device=self.reducer.device)
         self._flag_reducer = HierarchicalAllReduce([self._flags], group, "fp32", machine)

@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from rscd_nb.distributed.compression import BLOCK, lay_out
+from rscd_nb.distributed.compression import BLOCK, Piece, lay_out
 
 # %% ../../nbs/distributed/gradient_ranges.ipynb #0038bb65
 _OCTAVE, _ONE, _INFINITY = 128, 0x3F80, 0x7F80  # in the bits of bfloat16
@@ -43,14 +43,37 @@ def _pool(peaks: Tensor) -> None:  # (rows, columns) int16
     rows = peaks.amax(1, keepdim=True) - columns.max() if len(columns) > 1 else 0
     torch.maximum(peaks, (rows + columns).expand_as(peaks), out=peaks)
 
+# %% ../../nbs/distributed/gradient_ranges.ipynb #2827210e
+_SPREAD, _MIN_ROWS = 3 * _OCTAVE, 8  # with fewer rows, columns differ by chance
+
+
+def _is_badly_scaled(peaks: Tensor, pieces: Sequence[Piece]) -> bool:
+    "Whether the gradients' sizes suggest that some inputs, or all, are large. Synchronizes with the host."
+    signs, of_vectors = [], peaks.new_zeros(())
+    for piece in pieces:
+        if piece.columns == 1:
+            of_vectors = of_vectors.maximum(piece.of(peaks).max())
+        elif piece.columns and piece.rows >= _MIN_ROWS:
+            columns = piece.of(peaks).amax(0)
+            small = (columns > 0) & (columns < columns.max() - _SPREAD)
+            signs.append(4 * small.sum() > (columns > 0).sum())
+    return bool(torch.stack([*signs, peaks.max() - of_vectors > _SPREAD]).any())
+
 # %% ../../nbs/distributed/gradient_ranges.ipynb #05102ec7
-CALIBRATION_STEPS = 1
+CALIBRATION_STEPS, LONG_CALIBRATION = 1, 16
 
 
 class GradientRanges:
     "The ranges of all values in a flat layout of gradients."
 
-    def __init__(self, compression: str, params: Sequence[Tensor], device: torch.device) -> None:
+    def __init__(
+        self,
+        compression: str,
+        params: Sequence[Tensor],
+        device: torch.device,
+        max_calibration: int = CALIBRATION_STEPS,  # steps in bfloat16 if the first gradient is badly scaled
+    ) -> None:
+        self._max_calibration = max_calibration
         self._pieces, size = lay_out(params)
         self._size, self._device = size if compression in ("int8", "int4") else 0, device
         self.load_state_dict({})
@@ -58,7 +81,7 @@ class GradientRanges:
     @property
     def is_calibrating(self) -> bool:
         "Whether the next gradient travels in bfloat16."
-        return self.peaks is not None and self._passes < CALIBRATION_STEPS
+        return self.peaks is not None and self._passes < self._calibration
 
     @contextmanager
     def normalized(self, span: slice, error: Tensor, values: Tensor | None = None) -> Generator[None]:
@@ -75,30 +98,34 @@ class GradientRanges:
     def restore(self, span: slice, total: Tensor) -> Tensor:
         "Undo the division in the decoded sum, in place, and update the peaks from it."
         if self.peaks is not None:
-            if self.is_calibrating:
-                self._has_overflown |= not total.sum().isfinite()  # the only host synchronization
-            else:
+            if not self._passes:  # only the first pass synchronizes with the host
+                self._has_overflown |= not total.sum().isfinite()
+            elif not self.is_calibrating:
                 total.mul_(_ranges(self.peaks[span]))
             _update_peaks(self.peaks[span], total)
         return total
 
     def end_pass(self) -> None:
-        "Count a backward pass. After an overflow the calibration starts again."
+        "Count a backward pass. After an overflow in the first, the calibration starts again."
         if self._has_overflown:
             return self.load_state_dict({})
         self._passes += 1
-        if self.peaks is not None and self._passes % _POOL_EVERY == CALIBRATION_STEPS:
+        if self.peaks is None:
+            return
+        if self._passes == 1 < self._max_calibration and _is_badly_scaled(self.peaks, self._pieces):
+            self._calibration = self._max_calibration
+        if self._passes % _POOL_EVERY == self._calibration:
             for piece in self._pieces:
                 if piece.numel:
                     _pool(piece.of(self.peaks))
 
     def state_dict(self) -> dict[str, Any]:
-        "The peaks, and the number of passes that they have seen."
-        return {"ranges": {"peaks": self.peaks, "passes": self._passes}}
+        "The peaks, the number of passes that they have seen, and the length of the calibration."
+        return {"ranges": {"peaks": self.peaks, "passes": self._passes, "calibration": self._calibration}}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         "Resume from a state that contains `state_dict`. An empty one resets the ranges."
         saved, self._has_overflown = state.get("ranges", {}), False
         peaks = saved.get("peaks") if state else torch.zeros(self._size, dtype=torch.int16, device=self._device)
         self.peaks = peaks.to(self._device, copy=True) if self._size and peaks is not None else None
-        self._passes = saved.get("passes", 0)
+        self._passes, self._calibration = saved.get("passes", 0), saved.get("calibration", CALIBRATION_STEPS)

@@ -21,7 +21,7 @@ from torch.profiler import record_function
 
 from .compression import BLOCK, WIRES, Quantized, Wire, WireSettings, in_memory_order, lay_out
 from .devices import SideStream, copy_each, is_gpu, new_future, pinned_like, record_event
-from .gradient_ranges import GradientRanges
+from .gradient_ranges import CALIBRATION_STEPS, GradientRanges
 from .process_group import note_progress
 from .transport import Machine, backend_for
 from ..torch_patches import loss_scale, watch_scalers
@@ -354,6 +354,7 @@ class HierarchicalAllReduce:
         machine: Machine | None = None,  # this worker's machine; if None, each worker counts as one
         scale: Callable[[], Scale] = loss_scale,  # returns the current loss scale
         segment: int | None = None,  # values per segment; by default chosen from model size and backend
+        max_calibration: int = CALIBRATION_STEPS,  # see `GradientRanges`
     ) -> None:
         params, ranks = list(params), dist.get_process_group_ranks(group)
         self.group, self._scale = group, scale
@@ -372,7 +373,7 @@ class HierarchicalAllReduce:
             for part in one.parts:
                 self._segments_of[part.param].append(k)
         self._machine_sum = _MachineSum(self._route)
-        self._ranges = GradientRanges(compression, self.params[::-1], self.device)
+        self._ranges = GradientRanges(compression, self.params[::-1], self.device, max_calibration)
         self._errors = self._new_errors()
         self._stream = SideStream(self.device)
         self._gradients: dict[int, Tensor] = {}  # this pass's flat gradients, by parameter index

@@ -22,6 +22,7 @@ from ..core import UserError
 from .data_parallel import GossipDataParallel
 from .ddp_interface import TorchDDP
 from .devices import fork_rng, on_device, record_stream
+from .gradient_ranges import LONG_CALIBRATION
 from .hierarchical import register_hierarchical
 from .local_sgd import ONLY_GOSSIP, DiLoCoDataParallel, refuse_options
 from .local_sgd import DiLoCoEngine as DiLoCoEngine
@@ -159,7 +160,9 @@ def use_hierarchical(
         with on_device(device := trained[0].device):
             timeout = max(600, timeout_of(model.process_group, device, default=600))
             machine = Machine(count_workers(gather(whereabouts())), dist.get_rank(), device, timeout)
-    reducer = register_hierarchical(model, trained, compression, machine, segment=segment)
+    reducer = register_hierarchical(
+        model, trained, compression, machine, segment=segment, max_calibration=LONG_CALIBRATION
+    )
     return reducer.bytes + ring_factor(workers) * sum(p.nbytes for p in trained if not reducer.takes(p))
 
 
