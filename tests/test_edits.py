@@ -6,15 +6,18 @@ import runpy
 import tempfile
 import unittest
 from pathlib import Path
+from unittest.mock import patch
 
 import numpy as np
 import torch
 import torchvision
 from edited import edited
+from loguru import logger
 from PIL import Image
 
 from rscd_nb.config import Config, DataConfig, TrainConfig
 from rscd_nb.core import UserError
+from rscd_nb.data import augmentation
 from rscd_nb.data import pipeline as data
 from rscd_nb.data.loader import DaliLoader, loader_class, train_loader
 from rscd_nb.data.preload import preload
@@ -129,6 +132,15 @@ class Data(Chapter):
         mistake = data.dali_augment, "return images", new, "on intact images"
         for how in ("stop", "skip"):
             self.assert_reported(lambda how=how: self.draws(self.loader("dali", on_bad_image=how)), *mistake)
+
+    def test_an_edit_of_the_other_loaders_function_is_pointed_out(self):
+        self.addCleanup(logger.remove, logger.add((heard := []).append, level="WARNING"))
+        source = Path(data.__file__).read_text()
+        for line, warnings in (("    return image\n", 0), ("    return images\n", 1)):
+            with patch.object(augmentation, "running_source", return_value=source.replace(line, "    return 1\n")):
+                self.loader("torchvision")
+            self.assertEqual(len(heard), warnings)
+        self.assertIn("does not use your edit of dali_augment, because its loader is torchvision", heard[0])
 
     def test_mistakes_in_listing_and_partitioning(self):
         shards = "return [np.sort(order[rank::world_size]) for rank in range(world_size)]"

@@ -12,6 +12,7 @@ import ctypes
 import importlib.util
 import io
 import os
+import warnings
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -31,7 +32,7 @@ from torch.utils.data import DataLoader, Dataset, default_collate
 from ..config import Config
 from ..core import UserError, cores, obey_parent, patiently
 from . import pipeline
-from .augmentation import augmented, dali_reason, derived_seed, has_dali_augmentation, is_gpu_error, seeded
+from .augmentation import augmented, dali_reason, derived_seed, has_dali_augmentation, is_gpu_error, seeded, warn_if_unused
 from .dataset import Paths, Split
 from .images import DAMAGED, look_into
 from .partition import are_indices
@@ -413,6 +414,15 @@ class _Files:
         return file_batch(good) if good else None
 
 # %% ../../nbs/data/14_loader.ipynb #7b26c2c7
+def import_dali() -> None:
+    "Import DALI without the warnings of version 1.34 about Python 3.12, where it decodes the same batches as on 3.11."
+    with warnings.catch_warnings(record=True) as caught:  # DALI overrides filters
+        import_module("nvidia.dali")
+    for warning in caught:
+        if warning.category is not SyntaxWarning and "Python 3.12 is experimental" not in str(warning.message):
+            warnings.showwarning(warning.message, warning.category, warning.filename, warning.lineno)
+
+
 def _blank(images: int) -> FileBatch:
     "A batch of tiny images that any decoder reads."
     Image.new("RGB", (16, 16)).save(file := io.BytesIO(), "JPEG")
@@ -429,12 +439,13 @@ def _intact_images(function: Callable):
             raise
         raise edit_error(function, f"failed in DALI on intact images ({dali_reason(e)})") from e
 
-
+# %% ../../nbs/data/14_loader.ipynb #5c72c4dd
 class DaliLoader(Loader):
     "Decodes with NVIDIA DALI, on the CPU or with the GPU's help."
 
     def __init__(self, *args, **kwargs):
         super().__init__(*args, **kwargs)
+        import_dali()
         self._files, self._training = _Files(self), self.images.min_scale is not None
         self._augments = self._training and has_dali_augmentation(self.images.size, self.device)
         self._function = pipeline.dali_augment if self._augments else dali_pipeline  # named in errors
@@ -618,6 +629,11 @@ def train_loader(
         return positions
 
     backend = loader_class(cfg.data.loader)
+    name, other = ("dali", "torchvision") if backend is DaliLoader else ("torchvision", "dali")
+    if t.padding:
+        warn_if_unused("", "train.padding replaces the augmentations; set train.padding=0")
+    else:
+        warn_if_unused(f"{name}_augment", f"its loader is {name}; edit {name}_augment, or set data.loader={other}")
     return backend(images, order, own * len(shards), device, _threads(cfg, device) if backend is DaliLoader else cfg.data.decode_threads)
 
 # %% ../../nbs/data/14_loader.ipynb #91bd5f3a
