@@ -2,6 +2,7 @@
 
 import tempfile
 import unittest
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -36,6 +37,7 @@ def waits_at_each_step(root: Path, strategy: str, device: torch.device) -> list[
     model.register_forward_pre_hook(lambda *_: seen.append(dict(pretend_gpu.waits)))
     track = Tracker(cfg, folder, world, checked.steps_per_epoch)
     run: Any = SimpleNamespace(cfg=cfg, world=world, folder=folder, plan=checked, track=track)  # `Run` would connect
+    run.on_error = ExitStack()
     train_epoch(trainer := Trainer(run, make_workers(model, train, checked.steps_per_epoch, world)))
     assert trainer.progress.data_seconds > 0 and torch.backends.cudnn.benchmark
     trainer.checkpointer.close()

@@ -128,7 +128,7 @@ class Fit(unittest.TestCase):
             except KeyboardInterrupt as interrupt:
                 error = interrupt  # with its traceback, as a kernel keeps it
         self.assertLessEqual(set(threading.enumerate()), threads)
-        self.assertIn("resume from the checkpoint of step 3", str(error))
+        self.assertIn("resume from the last checkpoint", str(error))
         self.assertLess("".join(traceback.format_exception(error)).count("\n"), 25)
         self.assertEqual(len(vars(error)["_render_traceback_"]()), 1)
         self.assertEqual(chapter.train(cfg, self.folder / "interrupted")["final"], whole["final"])

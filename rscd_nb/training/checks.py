@@ -29,7 +29,8 @@ from ..data.memory import check_images_fit, memory_for
 from ..data.pipeline import partition, read_dataset
 from ..data.preload import preload
 from ..distributed.process_group import gather, pick_device
-from ..models.resnet50 import find_model, make_model
+from ..edits import edit_error, is_edited
+from ..models.resnet50 import find_model, make_model, resnet50
 from ..models.weights import load_weights
 from .batch_split import check_division
 from .own_files import code_files
@@ -106,10 +107,18 @@ def check_shapes(
         ("scoring", False, local_batch, cfg.val_crop),
     )
     model_on = cache(lambda device: make_model(cfg, n_classes).to(device))
+    is_suspect = cfg.model.endswith("resnet50") and is_edited(resnet50)
+    errors = Exception if is_suspect else (AssertionError, RuntimeError, ValueError)
     for purpose, training, images, side in passes:
         try:
             model, batch, out = _empty_pass(model_on, training, images, side)
-        except (AssertionError, RuntimeError, ValueError) as e:
+        except errors as e:
+            if isinstance(e, UserError):
+                raise
+            if is_suspect:
+                reason = f"{type(e).__name__}: {str(e).partition(chr(10))[0]}"
+                problem = f"returned a model that fails on {images} images of {side} pixels in {purpose} ({reason})"
+                raise edit_error(resnet50, problem) from e
             settings = (
                 "crop, batch_size, accumulate or model" if purpose == "training" else "val_crop, batch_size or model"
             )
@@ -117,6 +126,8 @@ def check_shapes(
                 f"train.model {cfg.model} fails on a per-worker batch of {images} images of {side} pixels "
                 f"in {purpose} ({str(e).splitlines()[0]}); change {settings}."
             ) from None
+        if is_suspect and getattr(out, "shape", None) != (len(batch), n_classes):
+            raise edit_error(resnet50, f"returned a model whose output is not of shape (batch, {n_classes})")
         if not isinstance(out, torch.Tensor):
             raise UserError(
                 f"train.model {cfg.model} has more than one output; choose a classifier with one, such as resnet18."

@@ -25,7 +25,7 @@ from ..data.partition import save_partition
 from ..distributed.process_group import World, gather, process_group, raise_on_all_ranks
 from ..models.resnet50 import make_model
 from ..models.weights import load_weights
-from .checkpoint import checkpoints_in, images_of, load_scored
+from .checkpoint import images_of, load_scored
 from .checks import check_ranks_agree, make_run_dir, plan
 from .own_files import forget_edited_modules, keep_files
 from .pauses import Stopwatch
@@ -55,8 +55,8 @@ def _closing(track: Tracker) -> Generator[None]:
 
 def _interruption(run_dir: Path) -> KeyboardInterrupt:
     "A KeyboardInterrupt that says how to resume. Jupyter shows it without a traceback."
-    step = max(checkpoints_in(run_dir / "checkpoints"), default=0)
-    start = f"resume from the checkpoint of step {step}" if step else "start over, as there is no checkpoint yet"
+    is_saved = any(run_dir.glob("checkpoints/step-*/rank*.pt"))
+    start = "resume from the last checkpoint" if is_saved else "start over, as there is no checkpoint yet"
     error = KeyboardInterrupt(f"training in {run_dir} was interrupted; run the cells or the script again to {start}.")
     vars(error)["_render_traceback_"] = lambda: [f"KeyboardInterrupt: {error}"]
     return error

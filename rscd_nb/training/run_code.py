@@ -7,6 +7,7 @@ __all__ = []
 
 # %% ../../nbs/training/run_code.ipynb #30a5cd5b
 import inspect
+import re
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
@@ -31,37 +32,53 @@ from rscd_nb.chapters import (
 from ..core import UserError, read_json, write_atomic, writing
 
 # %% ../../nbs/training/run_code.ipynb #6ec75d4c
-def _package_of(value: Any) -> str:
-    "The top-level package that has a function's code; unlike `__module__`, `wraps` does not copy it."
-    return getattr(value, "__globals__", {}).get("__name__", "").partition(".")[0]
+def _file_of(value: Any) -> str:
+    "The file that has a function's code, which `wraps` does not copy; empty for other objects."
+    return inspect.getfile(value) if isinstance(value, FunctionType) else ""
 
 
 def _undecorated(value: Any) -> Any:
-    "A function without the decorators that the chapters use."
+    "A function without the decorators of this package, torch and the standard library."
     if isinstance(value, (property, cached_property)):
         value = value.fget if isinstance(value, property) else value.func
     if not isinstance(value, (FunctionType, staticmethod, classmethod)) and not hasattr(value, "cache_info"):
         return value
-    return inspect.unwrap(value, stop=lambda f: _package_of(f) not in ("rscd_nb", "torch", "contextlib", ""))
+    is_decorator = re.compile(r"^$|/(rscd_nb/|torch/utils/|contextlib\.py$)|<frozen").search
+    return inspect.unwrap(value, stop=lambda function: not is_decorator(_file_of(function)))
+
+
+def _is_from_cell(value: Any) -> bool:
+    return isinstance(value, (FunctionType, type)) and value.__module__ == "__main__"
 
 
 def _replacements(chapter: str, found: dict[str, Definition]) -> Iterator[tuple[str, Any]]:
     "What this process calls instead of a chapter's functions, by name."
-    main = vars(sys.modules["__main__"])
-    fit = _undecorated(main.get("fit"))
-    if chapter == "training.train" and _package_of(fit) == "__main__" and "train_epoch" in global_names(fit.__code__):
-        yield "fit", main["fit"]
+    fit = vars(sys.modules["__main__"]).get("fit")
+    if chapter == "training.train" and _is_from_cell(fit) and _is_from_cell(_variables(fit).get("train_epoch")):
+        yield "fit", fit
     if not (module := sys.modules.get(f"rscd_nb.{chapter}")):
         return
     importers = [vars(other) for name, other in list(sys.modules.items()) if name.startswith("rscd_nb.")]
     for name in (name for name in found if found[name].code.startswith(("def ", "@"))):
         owner, _, member = name.rpartition(".")
         value = inspect.getattr_static(vars(module).get(owner) if owner else module, member, None)
-        code = getattr(_undecorated(value), "__code__", None)
-        is_original = code and (code.co_filename, code.co_qualname) == (module.__file__, name)
+        function = _undecorated(value)
+        is_original = _file_of(function) == module.__file__ and function.__qualname__ == name
         if value is not None and not is_original and not isinstance(value, type):
             yield name, value
-        yield from ((name, names[name]) for names in importers if _package_of(names.get(name)) == "__main__")
+        yield from ((name, names[name]) for names in importers if _is_from_cell(names.get(name)))
+
+
+def _variables(value: Any) -> dict[str, Any]:
+    "The variables of a function's closure, and the globals that it uses if it was defined in a cell or script."
+    from rscd_nb.torch_patches import code_and_globals  # not earlier: runs are named without torch
+
+    if not isinstance(function := _undecorated(value), FunctionType):
+        return {}
+    code, namespace = code_and_globals(function)
+    names = global_names(code) & namespace.keys() if namespace.get("__name__") == "__main__" else ()
+    closure = dict(zip(code.co_freevars, (cell.cell_contents for cell in function.__closure__ or ())))
+    return closure | {name: namespace[name] for name in names}
 
 # %% ../../nbs/training/run_code.ipynb #4afb485b
 def _of_value(name: str, value: Any) -> Definition:
@@ -78,18 +95,17 @@ def _of_value(name: str, value: Any) -> Definition:
 
 def _describe(name: str, value: Any, found: dict[str, Definition]) -> None:
     "Add the definition of a value to `found`, with those of the user's variables that it uses."
-    function = _undecorated(value)
+    from rscd_nb.torch_patches import code_and_globals
+
     try:
-        found[name] = definitions(dedent(inspect.getsource(function.__code__)))[function.__name__]
+        code, _ = code_and_globals(_undecorated(value))
+        found[name] = definitions(dedent(inspect.getsource(code)))[code.co_name]
     except (AttributeError, OSError, SyntaxError, KeyError):  # not a function, or made by `exec` or `lambda`
         found[name] = _of_value(name, value)
         return
-    used = {other: cell.cell_contents for other, cell in zip(function.__code__.co_freevars, function.__closure__ or ())}
-    if _package_of(function) == "__main__":
-        used |= {k: function.__globals__[k] for k in global_names(function.__code__) & function.__globals__.keys()}
-    for other, variable in sorted(used.items()):
-        is_code = isinstance(variable, (ModuleType, FunctionType, type))
-        if other not in found and (not is_code or getattr(variable, "__module__", "") == "__main__"):
+    for other, variable in sorted(_variables(value).items()):
+        is_imported = isinstance(variable, (ModuleType, FunctionType, type)) and not _is_from_cell(variable)
+        if other not in found and not is_imported:
             _describe(other, variable, found)
 
 
@@ -142,8 +158,8 @@ def warn_of_unused_edits() -> None:
             )
         for name in dict(_replacements(chapter, running)):
             for module in (module for key, module in list(sys.modules.items()) if key.startswith("rscd_nb.")):
-                home = getattr(_undecorated(vars(module).get(name)), "__globals__", {}).get("__name__")
-                if home == f"rscd_nb.{chapter}" != module.__name__:
+                home = sys.modules.get(f"rscd_nb.{chapter}", module)
+                if module is not home and _file_of(_undecorated(vars(module).get(name))) == home.__file__:
                     logger.warning(
                         f"warning: {name} was replaced, but {module.__name__} still calls the exported function; "
                         f"edit it in {_notebook(chapter)} and run nbdev_export"

@@ -20,7 +20,7 @@ from ..data.pipeline import partition
 from ..distributed.process_group import raise_on_all_ranks
 from ..models.loss import make_criteria
 from ..models.resnet50 import make_model
-from ..released import moved_names
+from ..released import moved_method
 from .batch_split import images_of_workers, of_machines
 from .checkpoint import drop_checkpoints, save_model
 from .loaders import Loaders, gather_bad_images, local_shards, make_loaders
@@ -183,6 +183,4 @@ class Trainer:
         run.record = record
         return run.load_result(self._scored)
 
-    def validate(self, train_metrics: dict) -> dict:
-        "The training chapter's `validate`, which was a method in earlier releases."
-        return moved_names(__name__, "rscd_nb.training.train", ["validate"])("validate")(self, train_metrics)
+    validate = moved_method("rscd_nb.training.train", "validate")  # a method in earlier releases
