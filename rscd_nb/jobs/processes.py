@@ -53,6 +53,8 @@ def _import_all(modules: tuple[str, ...] = _HEAVY) -> None:
         if modules is _HEAVY:
             import_module("rscd_nb.data.damage").compile_all()
         for name in modules:
+            if name.startswith("nvidia.dali"):
+                import_module("rscd_nb.data.loader").import_dali()
             import_module(name)
 
 
