@@ -90,6 +90,7 @@ website:
           - distributed/bucket.ipynb
           - distributed/schedule.ipynb
           - distributed/stream.ipynb
+          - distributed/adaptive_step.ipynb
           - distributed/fragment_format.ipynb
           - distributed/stream_engine.ipynb
           - distributed/auto_schedule.ipynb

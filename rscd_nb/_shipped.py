@@ -123,7 +123,7 @@ DIGESTS: dict[str, dict[str, str]] = {
         "import torch": "375b694d9711",
         "mix_weights": "826bbacc8fe9",
         "move_to_mean": "3327d3c95a01",
-        "outer_step": "cb98c0fbd7cb",
+        "outer_step": "60af97c22bf4",
         "send_weights": "62f221c4e965",
     },
     "training.train": {

@@ -25,7 +25,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError, ValidationIn
 import rscd_nb.chapters  # from here on, it notes which version of each chapter is imported
 from .core import UserError, expand, is_own, nearest, write_atomic
 from .files import locate, project_folder
-from .methods import OTHER_NAMES, suited_outer_step
+from .methods import OTHER_NAMES, default_outer_step, suited_outer_step
 
 # %% ../nbs/01_config.ipynb #d44c9758
 NONE = ("", "none", "null")  # words, in any case, that switch off a field which may be left out
@@ -126,8 +126,8 @@ class TrainConfig(_Frozen):
     sync_every: int = Field(1, ge=1, description="Steps between exchanges; above 1, allreduce is local SGD. auto (gossip, diloco): stream fragments on a schedule that follows the link; wire then defaults to int2.")
     order: Literal["awc", "atc"] = Field("awc", description="gossip: awc (adapt while communicating) overlaps an exchange with a whole step; atc (adapt then combine) completes it before its layers' next forward pass.")
     rounds_per_step: int = Field(1, ge=1, description="gossip with order=atc: consecutive gossip rounds per step, or auto: half of log2(replicas), rounded up. On one-peer-exp, log2(n) rounds average all n workers, up to rounding.")
-    outer_lr: float = Field(0.7, gt=0, description="diloco, and gossip with overlap: outer learning rate. For gossip, the default suits sync_every.")
-    outer_momentum: float = Field(0.9, ge=0, lt=1, description="Nesterov momentum of the same outer step.")
+    outer_lr: float | None = Field(0.7, gt=0, description="diloco, and gossip with overlap: outer learning rate. Without this key and the next, gossip takes the adaptive outer step.")
+    outer_momentum: float | None = Field(0.9, ge=0, lt=1, description="Nesterov momentum of the same outer step.")
     fragments: int = Field(1, ge=1, description="diloco: model fragments, exchanged at even intervals over sync_every steps.")
     overlap: int = Field(0, ge=0, description="Steps that overlap an exchange. With 0, diloco blocks. Above 0, gossip streams one fragment per step, and ignores order and bucket_mb.")
     full_sync_steps: int = Field(0, ge=0, description="gossip: initial steps that average gradients by All-Reduce instead.")
@@ -198,10 +198,12 @@ class TrainConfig(_Frozen):
         "The defaults of a stream of fragments."
         if not isinstance(values, dict):
             return values
+        outer = ("outer_lr", "outer_momentum")
+        values = {key: value for key, value in values.items() if key not in outer or str(value).strip().lower() not in NONE}
         if (every := values.get("sync_every", 1)) == "auto":
             return {"wire": "int2"} | values
         if values.get("strategy") == "gossip" and values.get("overlap") not in (None, 0, "0") and isinstance(every, int):
-            return dict(zip(("outer_lr", "outer_momentum"), suited_outer_step(every))) | values
+            return dict(zip(outer, (suited_outer_step if values.keys() & outer else default_outer_step)(every))) | values
         return values
 
     @property
@@ -294,6 +296,13 @@ class Config(_Frozen):
         values["train"] = {name: value for name, value in values["train"].items() if LATER.get(name, ...) != value}
         canonical = json.dumps(values, sort_keys=True)
         return hashlib.sha256(canonical.encode()).hexdigest()[:12]
+
+    def with_earlier_defaults(self) -> "Config":
+        "The configuration that the same settings gave before streams had an adaptive outer step."
+        if self.train.outer_lr is not None:
+            return self
+        outer = dict(zip(("outer_lr", "outer_momentum"), suited_outer_step(self.train.sync_every)))
+        return self.model_copy(update={"train": self.train.model_copy(update=outer)})
 
 # %% ../nbs/01_config.ipynb #05739366
 LARGEST = 1_000_000  # bytes of a file of settings

@@ -373,3 +373,9 @@ OTHER_NAMES = {"compression": "wire", "compression_rank": "wire_rank", "bucket_c
 def suited_outer_step(sync_every: int) -> tuple[float, float]:
     "The outer learning rate and momentum for an interval."
     return (1.0, 0.0) if sync_every < 7 else (0.7, 0.6) if sync_every < 10 else (0.6, 0.8)
+
+
+def default_outer_step(sync_every: int) -> tuple[float | None, float | None]:
+    "The same if neither is given. None stands for the adaptive step."
+    suited = suited_outer_step(sync_every)
+    return (None, None) if suited[1] else suited

@@ -3,7 +3,8 @@
     python config/study/stream_language.py train   validation losses, with simulated workers (about an hour)
     python config/study/stream_language.py time    step times at a GPU's pace (7 minutes on an idle machine)
 
-Each appends to a table in runs/, and resumes from it."""
+Each appends to a table in runs/, and resumes from it. The text is Python's own documentation, so losses are comparable
+only within one version of Python. The records are from 3.11.7."""
 
 import json
 import sys
@@ -77,7 +78,7 @@ def final_loss(method: str, setting: Setting, replicas: int, seed: int, mbit: in
 def automatic(mbit: int, replicas: int) -> Setting:
     """What sync_every="auto" chooses in a script."""
     schedule = choose_schedule(Conditions(STEP, mbit * 1e6 / 8, 2 * LINKS[mbit]), RESNET50, "int2")
-    chosen = for_replicas(schedule, replicas)._asdict()
+    chosen = {name: value for name, value in for_replicas(schedule, replicas)._asdict().items() if value is not None}
     return {"strategy": "gossip", "wire": chosen.pop("compression"), "correct_noise": True} | chosen
 
 
@@ -107,6 +108,8 @@ def train_all(mbit: int, replicas: int) -> None:
     for seed in range(1, 6) if mbit == 100 else ():
         final_loss("All-Reduce", {}, 2, seed)  # the same for any number of replicas
         final_loss("auto", automatic(mbit, replicas), replicas, seed, mbit)
+        fixed = automatic(mbit, replicas) | {"outer_lr": 0.6, "outer_momentum": 0.8}
+        final_loss("fixed outer step", fixed, replicas, seed, mbit)
         if replicas > 2:  # the cost of the interval alone
             final_loss(
                 "exact", automatic(mbit, replicas) | {"topology": "complete", "wire": "fp32"}, replicas, seed, mbit

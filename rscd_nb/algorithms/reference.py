@@ -326,6 +326,7 @@ def diloco(
 
     def outer(k: int) -> None:
         "Nesterov's step of a parameter that all workers share, with the mean change as its gradient."
+        assert cfg.outer_lr is not None and cfg.outer_momentum is not None  # only a stream leaves them unset
         change = pending.pop(k)
         momentum[k].mul_(cfg.outer_momentum).add_(change)
         shared[k] -= cfg.outer_lr * (change + cfg.outer_momentum * momentum[k])

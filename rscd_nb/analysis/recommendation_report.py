@@ -81,7 +81,7 @@ def _settings_of(arm: Arm) -> list[str]:  # such as 'strategy = "gossip"'
     "Lines for the [train] half of a configuration: what tells the arm from the defaults."
     defaults = TrainConfig(name="x").model_dump(mode="json")
     always, rule = ("strategy", "lr"), arm.runs[0].rule | _configured(arm)
-    told = [key for key in _PASTED.split() if key in always or rule[key] != defaults[key]]
+    told = [key for key in _PASTED.split() if key in always or rule[key] not in (None, defaults[key])]
     return [f"{key} = {json.dumps(rule[key])}" for key in told]
 
 

@@ -11,7 +11,7 @@ from dataclasses import asdict, dataclass, replace
 from typing import Any, NamedTuple
 
 from rscd_nb.distributed.schedule import STREAM_BITS, Schedule
-from rscd_nb.methods import suited_outer_step
+from rscd_nb.methods import default_outer_step
 
 # %% ../../nbs/distributed/auto_schedule.ipynb #e9c0666f
 MAX_INTERVAL, MAX_OVERLAP = 64, 8  # steps; beyond them training waits, rather than lose more accuracy
@@ -46,13 +46,13 @@ def choose_schedule(conditions: Conditions, weights: int, compression: str) -> S
     spare = min(step, overlap * step - transit)
     if compression == "int2" and conditions.transfer(weights, "int4") / interval <= _LOAD * spare:
         compression = "int4"
-    return Schedule(interval, overlap, compression, *suited_outer_step(interval))
+    return Schedule(interval, overlap, compression, *default_outer_step(interval))
 
 # %% ../../nbs/distributed/auto_schedule.ipynb #1445f409
 def for_replicas(schedule: Schedule, replicas: int) -> Schedule:
     "The schedule that makes the best use of another's bytes."
     if replicas == 2 and schedule.compression == "int2" and 5 <= schedule.sync_every <= 12:
-        return Schedule(2 * schedule.sync_every, schedule.overlap, "int4", *suited_outer_step(2 * schedule.sync_every))
+        return Schedule(2 * schedule.sync_every, schedule.overlap, "int4", *default_outer_step(2 * schedule.sync_every))
     return schedule
 
 # %% ../../nbs/distributed/auto_schedule.ipynb #4650b25c

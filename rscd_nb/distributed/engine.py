@@ -184,5 +184,6 @@ def outer_step(
 ) -> None:
     "Move the anchor by one step of the outer optimizer."
     if momentum is not None:
-        gradient.add_(momentum.mul_(schedule.outer_momentum).add_(gradient), alpha=schedule.outer_momentum)
+        beta = schedule.outer_momentum or 0.0
+        gradient.add_(momentum.mul_(beta).add_(gradient), alpha=beta)
     anchor.sub_(gradient, alpha=schedule.outer_lr)

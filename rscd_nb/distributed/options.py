@@ -24,7 +24,7 @@ from .replicas import shared_parameters, trained_parameters
 from .schedule import STREAM_BITS, Schedule
 from .topology import Topology, make_topology
 from .transport import backend_for, check_unlike
-from ..methods import OTHER_NAMES, suited_outer_step
+from ..methods import OTHER_NAMES, default_outer_step, suited_outer_step
 
 # %% ../../nbs/distributed/options.ipynb #391a76ba
 def default_topology(
@@ -92,8 +92,8 @@ class GossipOptions:
     rounds_per_step: int = 1
     between: str = "workers"
     correct_noise: bool = True
-    outer_lr: float = 0.7  # this and the next three: of DiLoCo and of streams
-    outer_momentum: float = 0.9
+    outer_lr: float | None = 0.7  # this and the next three: of DiLoCo and of streams
+    outer_momentum: float | None = 0.9  # both None: a stream's adaptive outer step
     fragments: int = 1
     overlap: int = 0
     streams: bool = False  # whether fragments are sent, by `StreamEngine`
@@ -116,7 +116,8 @@ class GossipOptions:
             if self.is_auto:
                 raise UserError(f"sync_every='auto' chooses {min(given)} itself; omit it, or give a number of steps.")
             check_count("sync_every", self.sync_every)
-            self.outer_lr, self.outer_momentum = suited_outer_step(self.sync_every)
+            choose = suited_outer_step if given.keys() - {"overlap"} else default_outer_step
+            self.outer_lr, self.outer_momentum = choose(self.sync_every)
             vars(self).update(given, streams=True)
 
     def check_stream(self) -> None:  # raises UserError
@@ -127,7 +128,7 @@ class GossipOptions:
             raise UserError("a stream of fragments takes one gossip round per step; omit rounds_per_step.")
         if self.overlap > self.sync_every:
             raise UserError(f"an overlap of {self.overlap} steps exceeds the interval; lower it, or raise sync_every.")
-        if not (0 < self.outer_lr < math.inf and self.outer_momentum < 1):
+        if self.outer_lr is not None and not (0 < self.outer_lr < math.inf and (self.outer_momentum or 0) < 1):
             given = f"{self.outer_lr} and {self.outer_momentum}"
             raise UserError(f"outer_lr must be positive and outer_momentum below 1, not {given}.")
 
@@ -159,8 +160,8 @@ class GossipOptions:
             if not (name == "workers_per_node" and self.workers_per_node is None):
                 check_count(name, getattr(self, name), least=0 if name == "overlap" else 1)
         for name in ("outer_lr", "outer_momentum", "bucket_cap_mb"):
-            value = getattr(self, name)
-            if not (name == "bucket_cap_mb" and value is None) and not (isinstance(value, Real) and float(value) >= 0):
+            value, may_be_unset = getattr(self, name), self.streams or name == "bucket_cap_mb"
+            if not (may_be_unset and value is None) and not (isinstance(value, Real) and float(value) >= 0):
                 raise UserError(f"{name} must be a non-negative number, not {value!r}.")
         if self.correct_noise not in (True, False):
             raise UserError(f"correct_noise must be True or False, not {self.correct_noise!r}.")

@@ -11,6 +11,7 @@ from typing import NamedTuple
 # %% ../../nbs/distributed/schedule.ipynb #0d731069
 STREAM_BITS = {"fp32": 32, "bf16": 16, "int8": 8.125, "int4": 4.125, "int2": 2.125}  # formats that can be cut
 OUTER_WARM_UP = 30  # exchanges; momentum from the large first changes of a training would overshoot
+ADAPTIVE_WARM_UP, ADAPTIVE_MOMENTUM = 45, 0.8
 
 
 class Schedule(NamedTuple):
@@ -19,8 +20,8 @@ class Schedule(NamedTuple):
     sync_every: int = 1
     overlap: int = 0
     compression: str = "int2"
-    outer_lr: float = 1.0
-    outer_momentum: float = 0.0
+    outer_lr: float | None = 1.0  # None: the adaptive outer step
+    outer_momentum: float | None = 0.0  # None: the adaptive step's own
 
     def should_send(self, step: int, phase: int) -> bool:
         "Whether the weights of a phase leave after this step's update."
@@ -37,8 +38,10 @@ class Schedule(NamedTuple):
 
     def warmed_up(self, exchanges: int) -> "Schedule":
         "With the outer step of a stream after so many exchanges of each weight. It starts as the plain mean."
+        if self.outer_lr is None or self.outer_momentum is None:
+            return self._replace(outer_momentum=min(1.0, exchanges / ADAPTIVE_WARM_UP) * ADAPTIVE_MOMENTUM)
         done = min(1.0, exchanges / OUTER_WARM_UP)
         return self._replace(outer_lr=1 + done * (self.outer_lr - 1), outer_momentum=done * self.outer_momentum)
 
     def __str__(self) -> str:
-        return ", ".join(f"{name}={value}" for name, value in self._asdict().items())
+        return ", ".join(f"{name}={value}" for name, value in self._asdict().items() if value is not None)

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from rscd_nb.distributed.adaptive_step import adaptive_step, mean_and_variance
 from rscd_nb.distributed.bucket import GossipBucket, saved_exchange
 from rscd_nb.distributed.engine import outer_step
 from rscd_nb.distributed.fragment_format import Format
@@ -70,13 +71,21 @@ def mix_fragment(
     shares: Sequence[float],  # of the members in their mean
 ) -> None:
     "Take the outer step of a fragment, and add its effect to the weights."
-    at, group = fragment.span, fragment.pending.group
-    anchor = reference = bucket.wire_state[group][0][at]
-    change = torch.zeros_like(reference)
-    for message, share in zip(fragment.pending.messages, shares):
-        fragment.format.add(change, message, share)
+    at, schedule, messages = fragment.span, fragment.schedule, fragment.pending.messages
+    anchor = reference = bucket.wire_state[fragment.pending.group][0][at]
+    if schedule.outer_lr is None:
+        change, variance = mean_and_variance(messages, shares, fragment.format.add, reference)
+    else:
+        change, variance = torch.zeros_like(reference), None
+        for message, share in zip(messages, shares):
+            fragment.format.add(change, message, share)
     if "anchor" in bucket.memory:
         anchor = bucket.memory["anchor"][at]
         torch.sub(reference.add_(change), anchor, out=change)
-    outer_step(anchor, bucket.memory["momentum"][at], change.neg_(), fragment.schedule)
+    momentum, gradient = bucket.memory["momentum"][at], change.neg_()
+    if variance is None:
+        outer_step(anchor, momentum, gradient, schedule)
+    else:
+        beta = schedule.outer_momentum or 0.0
+        adaptive_step(anchor, momentum, gradient, variance, len(messages), beta, is_shared=anchor is reference)
     bucket.flat[at].sub_(fragment.sent).add_(anchor)

@@ -6,12 +6,14 @@
 __all__ = ['run_id', 'find_run']
 
 # %% ../../nbs/jobs/run_names.ipynb #b6e8c140
+from contextlib import suppress
 from functools import cache
 from glob import escape
 from pathlib import Path
 
 from ..config import Config, read_config
-from ..core import UserError, expand
+from ..core import UserError, expand, read_json
+from ..records import packed_run
 from ..training.run_code import current_edits, edit_tag
 
 # %% ../../nbs/jobs/run_names.ipynb #de7d0266
@@ -34,6 +36,15 @@ def _hash_in(config: Path, modified: float) -> str:
         return ""
 
 
+def _is_of_earlier_version(run_dir: Path) -> bool:
+    "Tell whether a run exists, and is from before runs recorded their edits and streams had an adaptive outer step."
+    for name in ("record.json", "state.json"):
+        with suppress(UserError, OSError):
+            return "edits" not in read_json(run_dir / name)
+    packed = packed_run(run_dir)
+    return packed is not None and "edits" not in packed.record
+
+
 def find_run(
     cfg: Config,
     processes: int | None,  # as for `run_id`
@@ -47,4 +58,7 @@ def find_run(
         return folder
     same_arm = folder.parent.glob(f"{escape(name[:-8])}{'[0-9a-f]' * 8}{escape(suffix)}/config.toml")
     same_run = [config for config in same_arm if _hash_in(config, config.stat().st_mtime) == cfg.hash]
-    return max(same_run, key=lambda config: config.stat().st_mtime).parent if same_run else folder
+    if same_run:
+        return max(same_run, key=lambda config: config.stat().st_mtime).parent
+    earlier = folder.with_name(run_id(cfg.with_earlier_defaults(), processes) + suffix)
+    return earlier if _is_of_earlier_version(earlier) else folder

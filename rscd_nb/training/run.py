@@ -32,7 +32,7 @@ from .pauses import Stopwatch
 from .run_code import changes_in_words, current_edits, keep_edits, log_edits, warn_of_unused_edits
 from .run_summary import log_plan
 from .run_warnings import doubts_about_copies
-from .same_run import check_same_run, finished_record
+from .same_run import check_same_run, config_to_resume, finished_record
 from .track import Tracker, provenance
 
 # %% ../../nbs/training/run.ipynb #54ac6c06
@@ -73,7 +73,8 @@ class Run:
         cfg: Config,  # the experiment
         run_dir: str | Path,  # made if missing
     ) -> None:  # raises UserError
-        self.cfg, self.watch, self.world = cfg, Stopwatch(), World.from_env(cfg.train.device)
+        self._given, self.watch, self.world = cfg, Stopwatch(), World.from_env(cfg.train.device)
+        self.cfg = config_to_resume(cfg, Path(run_dir))
         if self.world.size > 1:
             die_with_parent()
         check_same_run(cfg, Path(run_dir))
@@ -133,7 +134,7 @@ class Run:
                 keep_files(self.cfg.train, self.folder)
                 keep_edits(self.folder)
                 with writing(path := self.folder / "config.toml"):
-                    save_config(self.cfg, path)
+                    save_config(self._given, path)
                 self.save_partition()
         check_ranks_agree(self.cfg, self.plan.data)
         log_plan(self.cfg, self.plan, self.world)

@@ -41,13 +41,21 @@ def _trained_with(run_dir: Path) -> Config | None:
 
 # %% ../../nbs/training/same_run.ipynb #1081a68f
 _MAY_CHANGE = {"preload", "on_bad_image", "timeout", "keep_checkpoints", "save_minutes"}  # as in `Config.hash`
+_OUTER_STEP = "outer_lr", "outer_momentum"
+
+
+def config_to_resume(cfg: Config, run_dir: Path) -> Config:
+    "The configuration to train with in a folder: a run that began with an earlier default keeps it."
+    earlier, before = cfg.with_earlier_defaults(), _trained_with(run_dir)
+    is_earlier = before and all(getattr(before.train, key) == getattr(earlier.train, key) for key in _OUTER_STEP)
+    return earlier if is_earlier else cfg
 
 
 def check_same_run(cfg: Config, run_dir: Path) -> None:
     "Raise UserError if a folder has results of other settings or code, or has finished with other custom files."
     if not (before := _trained_with(run_dir)):
         return
-    old, new = before.public, cfg.public
+    old, new = before.public, config_to_resume(cfg, run_dir).public
     free = _MAY_CHANGE | ({"root"} if images_of(run_dir) else set())  # then the images themselves are compared
     keys = [(half, key) for half in old for key in old[half] if key not in free and old[half][key] != new[half][key]]
     if keys:
