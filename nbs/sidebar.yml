@@ -114,6 +114,8 @@ website:
           - distributed/optimizer_hooks.ipynb
           - distributed/evaluation.ipynb
           - distributed/optimizer_buckets.ipynb
+          - distributed/weight_edits.ipynb
+          - distributed/edit_log.ipynb
           - distributed/loaded_weights.ipynb
           - distributed/loop_check.ipynb
           - distributed/buffers.ipynb

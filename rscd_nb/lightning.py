@@ -60,7 +60,7 @@ class GossipMethods(_Base):
     def on_validation_start(self) -> None:
         "Validate the mean; without a wrapper, as after training, all workers have the same weights."
         if isinstance(self.model, GossipDataParallel):
-            self._evaluation.enter_context(self.model.averaged())
+            self._evaluation.enter_context(self.model.monitor.evaluation.averaged(keeps_edits=True))
 
     def on_validation_end(self) -> None:
         "Give each worker its own weights again."

@@ -13,11 +13,11 @@ from typing import Any
 # %% ../nbs/released.ipynb #42c52f56
 def released_names(
     module: str,  # that lacks names which it once had
-) -> Callable[[str], Any]:  # its `__getattr__`
+) -> Callable[[str], object]:  # its `__getattr__`
     "A look-up among the names that a module had in version 0.2.0."
     package, place = module.partition(".")[0], module.rpartition(".")[2]
 
-    def find(name: str) -> Any:
+    def find(name: str) -> object:
         if not name.startswith("_"):
             earlier = import_module(f"{package}.legacy.{place}")
             if name in earlier.__all__:
@@ -58,10 +58,10 @@ def moved_names(
     module: str,  # that once defined the names
     home: str,  # the module that defines them now
     names: list[str],
-) -> Callable[[str], Any]:  # the `__getattr__` of `module`
+) -> Callable[[str], object]:  # the `__getattr__` of `module`
     "A look-up of names that have moved to another module."
 
-    def find(name: str) -> Any:
+    def find(name: str) -> object:
         if name not in names:
             raise AttributeError(f"module {module!r} has no attribute {name!r}")
         return getattr(import_module(home), name)

@@ -53,7 +53,7 @@ class GossipTrainer(Trainer):
         "Have the workers' mean in the model. They enter together."
         apart, self._apart = self._apart, None
         try:
-            with apart.averaged() if apart else nullcontext():
+            with apart.monitor.evaluation.averaged(keeps_edits=True) if apart else nullcontext():
                 yield
         finally:
             self._apart = apart

@@ -9,8 +9,9 @@ __all__ = ['FlatParameters', 'GossipBucket', 'saved_exchange', 'fill_buckets', '
 # %% ../../nbs/distributed/bucket.ipynb #5cfdd5ff
 import math
 from collections import defaultdict
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import ExitStack, contextmanager
+from functools import cached_property
 from typing import Any, Protocol, TypeVar
 
 import torch
@@ -30,6 +31,7 @@ from rscd_nb.distributed.compression import (
     lay_out,
 )
 from .devices import has_graphs
+from .edit_log import EditLog
 from .sampling import ChangeDetector, dense_stride
 from .topology import Topology
 from .transport import Exchange, MemoryExchange, Pending
@@ -96,6 +98,14 @@ class FlatParameters(FlatBucket):
             if p.data_ptr() != pointer and p.numel():
                 found[p.dtype].append(k)
         return found
+
+    def spans(self, indices: Iterable[int]) -> list[slice]:
+        "Return the parts of `flat` that hold these parameters and their padding. Neighbours are joined."
+        spans: list[slice] = []
+        for k in sorted(indices):
+            start = spans.pop().start if spans and spans[-1].stop == self._starts[k] else self._starts[k]
+            spans.append(slice(start, self._starts[k + 1] if k + 1 < len(self._starts) else len(self.flat)))
+        return spans
 
     @torch.no_grad()
     def read_weights(self) -> None:
@@ -208,7 +218,7 @@ class GossipBucket(FlatParameters, Renamed):
         self.send_buffer: Tensor | None = None  # the previous message, whose memory is reused
         self.may_change = False  # whether a script may edit the weights while they are in flight
         self.is_sent_late = False  # sent at the next forward pass, because the loop edits weights after each step
-        self._changes: ChangeDetector | None = None
+        self.edits = EditLog()
 
     def restart_wire(
         self,
@@ -242,20 +252,35 @@ class GossipBucket(FlatParameters, Renamed):
         for pending in self.in_flight:
             pending.wait()
 
+    @cached_property
+    def _changes(self) -> ChangeDetector:
+        return ChangeDetector(self.params, self.flat, self._starts)
+
     def note_weights(self) -> None:
-        "Bring the flat tensor up to date, and remember the weights as they are now."
-        self.read_weights()
+        "Remember the weights as they are now. Any later change that is not noted in turn is an edit."
         if self.may_change:
-            self._changes = self._changes or ChangeDetector(self.params, self.flat, self._starts)
             self._changes.note(not self._copied)
 
-    def is_changed(
-        self,
-        is_training: bool,  # whether the next step computes already
-    ) -> bool:
-        "Tell whether somebody has changed weights since then."
-        step = self.steps if is_training else None
-        return self._changes is not None and self._changes.is_changed(not self._copied, step)
+    def is_changed(self, is_training: bool) -> bool:
+        "Return whether the weights have been edited since. While training, the host does not wait for the GPU."
+        return self.may_change and self._changes.is_changed(not self._copied, self.steps if is_training else None)
+
+    def record_edits(self, is_training: bool) -> None:
+        "Add the edits since `note_weights` to `self.edits`."
+        if self.may_change:
+            self.edits.add(
+                self._changes.take_changes(not self._copied, self.steps if is_training else None), self.steps
+            )
+
+    @contextmanager
+    def without_outer_step(self, at: slice, move: Callable[[], Tensor]) -> Generator[None]:
+        "Whatever happens to `flat[at]` inside, its edited weights only get the increment that `move` returns."
+        parts = [slice(max(span.start, at.start), min(span.stop, at.stop)) for span in self.spans(self.edits.plain)]
+        parts = [part for part in parts if part.start < part.stop]
+        moved = move().nan_to_num_(0, 0, 0).add_(self.flat[at]) if parts else self.flat
+        yield
+        for part in parts:
+            self.flat[part] = moved[part.start - at.start : part.stop - at.start]
 
     def state_dict(self) -> dict:
         "Return the bucket's state, without the model's weights. Waits for exchanges in flight."
@@ -273,6 +298,8 @@ class GossipBucket(FlatParameters, Renamed):
             "memory": self.memory,
             "is_sent_late": self.is_sent_late,
             "stream": self.stream and self.stream.state_dict(),
+            "edits": self.edits.state_dict(),
+            "sample": self._changes.seen if self.may_change else None,
         }
 
     def load_state_dict(self, state: dict) -> None:
@@ -295,7 +322,9 @@ class GossipBucket(FlatParameters, Renamed):
         if self.moment:
             self.moment.pending = self._exchange_again(state.get("moment"))
         self.memory = {name: t.to(self.flat.device) for name, t in state.get("memory", {}).items()}
-        self.is_sent_late = state.get("is_sent_late", False)
+        self.is_sent_late, self.edits = state.get("is_sent_late", False), EditLog(**state.get("edits", {}))
+        if self.may_change:
+            self._changes.resume(state.get("sample"))
         if self.stream:
             self.stream.load_state_dict(state["stream"], self.steps, self.flat.device)
 

@@ -25,7 +25,7 @@ from torch.utils._pytree import tree_map
 from ..core import UserError
 from .devices import is_capturing
 from .input_history import InputHistory
-from .replicas import shared_buffers
+from .replicas import in_mode, shared_buffers
 from .workers import Workers
 
 # %% ../../nbs/distributed/buffers.ipynb #1b8e8d3d
@@ -275,13 +275,8 @@ class LatestInputs:
             except Exception as error:
                 errors.append(error)
 
-        modes = [(m, m.training) for m in self.module.modules()]
-        try:
-            self.module.eval()
+        with in_mode([self.module], is_training=False):
             measure_statistics(norms, [attempt], average)
-        finally:
-            for m, mode in modes:
-                m.training = mode
         average([failed := torch.tensor([float(bool(errors))], device=norms[0].running_mean.device)])
         if errors:
             raise errors.pop()

@@ -304,8 +304,7 @@ class GossipDataParallel(DDPInterface):
         "Return this rank's gossip state. Save it with the model and the optimizer to resume exactly."
         if self.engine.workers.machine:
             self.engine.workers.meet("gossip_state_dict()")
-        self.monitor.send_late()
-        self.monitor.note_changes(is_training=False)
+        self.monitor.before_saving()
         state = self.engine.state_dict() | {"rounds_per_step": self.rounds_per_step, "order": self.order}
         return state | {"gradients": self.monitor.gradients.state_dict(), "loop": self.monitor.state_dict()}
 
@@ -315,7 +314,9 @@ class GossipDataParallel(DDPInterface):
     ) -> None:  # raises UserError
         "Load a gossip state, before or after the model and the optimizer. All ranks must call it."
         self.engine.check_state(state)
+        self.monitor.send_late()
         self.engine.workers.meet("load_gossip_state_dict()")
+        state = deepcopy(state)  # training overwrites its tensors
         self.engine.options.choose_rounds(self._unset, state.get("rounds_per_step", 1), state.get("order"))
         self.engine.load_noise(state.get("noise"))
         self.monitor.gradients.load_state_dict(state.get("gradients"))

@@ -27,7 +27,7 @@ def send_weights(
     rank: int,  # this replica's rank
 ) -> int:  # bytes sent
     "Start sending the bucket's weights to the peers of its next round."
-    bucket.note_weights()
+    bucket.read_weights()
     group = topology.peers(rank, bucket.rounds)
     bucket.rounds += 1
     if len(group) == 1:  # no peer in this round
@@ -165,7 +165,7 @@ class GossipEngine(LocalReplica):
         "Mix the buckets that have a pending exchange, outside of autograd and autocast."
         for bucket in buckets:
             if bucket.pending:
-                with self.workers.communication():
+                with self.changing([bucket], torch.is_grad_enabled()):
                     self.algorithm.mix(bucket)
 
     def layer_by_layer(self) -> AbstractContextManager:

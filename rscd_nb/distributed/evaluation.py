@@ -19,7 +19,7 @@ from rscd_nb.distributed.buffers import Buffers, LatestInputs
 from rscd_nb.distributed.engine import GossipEngine
 from rscd_nb.distributed.loaded_weights import LoadedWeights
 from rscd_nb.distributed.loop_check import GradientSharing
-from rscd_nb.distributed.replicas import shared_parameters, trained_parameters
+from rscd_nb.distributed.replicas import checksum, shared_parameters, trained_parameters
 from rscd_nb.torch_patches import NextCall
 
 # %% ../../nbs/distributed/evaluation.ipynb #4ac4eb0c
@@ -58,7 +58,11 @@ class Evaluation:
             self.direct_call.start()
 
     @contextmanager
-    def averaged(self, batches: Iterable[Any] | None = None) -> Generator[None]:
+    def averaged(
+        self,
+        batches: Iterable[Any] | None = None,  # for BatchNorm
+        keeps_edits: bool = False,  # whether tensors that are written inside, as by a callback, are not restored
+    ) -> Generator[None]:
         "Swap in the mean of all replicas, and restore this replica afterwards."
         engine = self._engine
         self._model.monitor.meet("averaged()")
@@ -67,25 +71,23 @@ class Evaluation:
         stepped = {id(p) for bucket in engine.buckets for p in bucket.params}
         weights = [p for p in shared_parameters(self._module).values() if p.requires_grad or id(p) in stepped]
         with self._unwatched():
-            tensors = [*weights, *self._buffers.to_average]  # frozen weights are equal already
-            with self._workers.communication():
-                for bucket in engine.buckets:
-                    bucket.wait()  # fp32 may be sending the weights themselves
-                own = [t.clone() for t in tensors]
+            tensors, own, sums = [*weights, *self._buffers.to_average], [], []  # frozen weights are equal already
             was_averaged, self.is_averaged = self.is_averaged, True
             try:
-                with self._workers.communication():
-                    self._workers.average(tensors)
+                with self._workers.communication(), engine.in_training_mode():
+                    for bucket in engine.buckets:
+                        bucket.wait()  # fp32 may be sending the weights themselves
+                    own = [t.clone() for t in tensors]
+                    self._workers.average([t.data for t in tensors])  # through `.data`, so that it is no edit
                     self.latest_inputs.measure(self._workers.average, batches)
+                    sums = [checksum([t]) for t in tensors] if keeps_edits else []
                 yield
             finally:
                 self.is_averaged = was_averaged
-                with torch.no_grad():
-                    for t, mine in zip(tensors, own):
-                        t.copy_(mine)
-                    for bucket in engine.buckets:
-                        if not bucket.is_sent_late:
-                            bucket.note_weights()
+                with torch.no_grad(), engine.in_training_mode():
+                    for k, (t, mine) in enumerate(zip(tensors, own)):
+                        if not sums or sums[k] == checksum([t]):
+                            t.data.copy_(mine)
 
     @contextmanager
     def _unwatched(self) -> Generator[None]:
@@ -123,27 +125,25 @@ class Evaluation:
 
     def _take_mean(self) -> None:
         "Replace the weights by their mean permanently, unless all ranks have just loaded the same."
-        engine, weights, was_replaced = self._engine, trained_parameters(self._module), self._loaded.was_replaced
+        engine, weights = self._engine, trained_parameters(self._module)
         with self._workers.communication():
-            if was_replaced and self._workers.have_same(weights):
+            if self._loaded.was_replaced and self._workers.have_same(weights):
                 return
-            engine.end_overlap()
-            if not self._workers.machine:
-                self._model.finish_pending()
-            is_edited = any(b.stream and (b.is_sent_late or was_replaced) for b in engine.buckets)
-            (self._mix_and_keep if engine.mixing_keeps_mean or is_edited else engine.mix_all)(engine.buckets)
+        engine.end_overlap()
+        if not self._workers.machine:
+            self._model.finish_pending()
+        (self._mix_and_keep if engine.mixing_keeps_mean else engine.mix_all)(engine.buckets)
+        with engine.changing(engine.buckets, is_training=False):
             self._workers.average([*weights, *self._buffers.to_average])
             self.latest_inputs.measure(self._workers.average)
-            self._buffers.note()
             for bucket in engine.buckets:
                 bucket.read_weights()
-                if not bucket.is_sent_late:
-                    bucket.note_weights()
+        self._buffers.note()
 
     def _mix_and_keep(self, buckets: list[GossipBucket]) -> None:
         "Update the compression state from the pending messages, and leave the weights unchanged."
-        for bucket in buckets:
-            if bucket.pending:
+        for bucket in (bucket for bucket in buckets if bucket.pending):
+            with self._engine.changing([bucket], is_training=False):
                 bucket.read_weights()
                 own = bucket.flat.clone()
                 self._engine.algorithm.mix(bucket)

@@ -34,7 +34,6 @@ class LoadedWeights:
     def __init__(self, engine: GossipEngine) -> None:
         self._engine, self._workers = engine, engine.workers
         self.has_new_weights = self.has_new_state = False  # loaded since the last step
-        self._has_loaded_alone = self._has_told_of_loading = False
         self._start: int | None = None  # checksum of the weights that all were given when the model was wrapped
         _watchers.add(self)
         engine.module.register_load_state_dict_post_hook(weights_loaded)
@@ -43,18 +42,6 @@ class LoadedWeights:
     def was_replaced(self) -> bool:
         "True if what is pending belongs to weights that are gone."
         return self.has_new_weights and not self.has_new_state
-
-    def have_all_loaded(self, passes: int) -> bool:
-        "Tell whether all workers have loaded weights. One alone may have, to evaluate a moving average."
-        wait = 1.0 if self._has_loaded_alone else min(10.0, self._workers.timeout / 8)
-        self._has_loaded_alone = not self._workers.all_ranks_reached("load", passes, 0, wait)
-        if self._has_loaded_alone and not self._has_told_of_loading:
-            self._has_told_of_loading = True
-            logger.warning(
-                f"rank {self._workers.rank} called load_state_dict() and other ranks did not, so its weights are "
-                "averaged with theirs; to resume from a checkpoint, load it on every rank"
-            )
-        return not self._has_loaded_alone
 
     def note_start(self) -> None:
         "Remember the weights that all workers have now."

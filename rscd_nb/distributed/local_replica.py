@@ -7,7 +7,8 @@ __all__ = []
 
 # %% ../../nbs/distributed/local_replica.ipynb #7526f2b5
 import platform
-from collections.abc import Sequence
+from collections.abc import Generator, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any, Protocol, Self
 from weakref import proxy
 
@@ -23,7 +24,8 @@ from rscd_nb.distributed.compression import Piece, Wire, WireSettings, find_wire
 from rscd_nb.distributed.noise import GradientNoise, remove_noise
 from rscd_nb.distributed.options import GossipOptions
 from rscd_nb.distributed.process_group import World, gather
-from rscd_nb.distributed.replicas import shared_parameters
+from rscd_nb.distributed.replicas import in_mode, shared_parameters
+from rscd_nb.distributed.schedule import Schedule
 from rscd_nb.distributed.timing import WaitAdvisor
 from rscd_nb.distributed.topology import Topology
 from rscd_nb.distributed.transport import count_workers, equal_machines
@@ -61,6 +63,8 @@ class LocalReplica:
         self.weights = list(shared_parameters(module).values())  # as of the latest forward pass
         self.buckets: list[GossipBucket] = []
         self.layers = LayerBuckets(module)
+        owners = (m for m in module.modules() if next(m.parameters(recurse=False), None) is not None)
+        self._mode_dependent = [m for m in owners if type(m).train is not nn.Module.train]  # such as LoRA layers
         self.noise = GradientNoise(workers.models, self.noise_budget)
         self.bytes_sent = 0
         is_timed = workers.world.mailbox is None and not options.is_auto
@@ -146,6 +150,29 @@ class LocalReplica:
     ) -> None:
         "Initialize the compression state from weights that all workers know."
         bucket.restart_wire(self.topology.groups_of(self.workers.model_rank) if groups is None else groups, reference)
+
+    @contextmanager
+    def changing(self, buckets: Sequence[GossipBucket], is_training: bool = True) -> Generator[None]:
+        "Return a context in which the engine itself changes weights. Any other change is an edit."
+        with self.workers.communication(), self.in_training_mode():
+            for bucket in buckets:
+                bucket.record_edits(is_training)
+            yield
+            for bucket in buckets:
+                bucket.note_weights()
+
+    def in_training_mode(self) -> AbstractContextManager:
+        "Return a context in which no layer holds state that `eval()` derived from its weights."
+        return in_mode([m for m in self._mode_dependent if not m.training], is_training=True)
+
+    def finish_exchanges(self, bucket: GossipBucket) -> None:
+        "Leave nothing of a bucket in flight, before a restart. Plain gossip can drop its pending messages."
+        bucket.wait()
+        bucket.pending, bucket.rounds_left = None, 0
+
+    def schedule_of(self, bucket: GossipBucket) -> Schedule:
+        "Return the schedule under which the bucket is sent next."
+        return self.options.schedule
 
     def wait_for(self, bucket: GossipBucket) -> None:
         "Wait for the bucket's pending exchange, if there is one, and record the time."

@@ -7,6 +7,7 @@ __all__ = []
 
 # %% ../../nbs/distributed/local_sgd.ipynb #50981c8d
 from collections.abc import Sequence
+from functools import partial
 from typing import Any, Literal
 
 import torch
@@ -53,13 +54,19 @@ class DiLoCoEngine(GossipEngine):
 
     def mix(self, bucket: GossipBucket) -> None:
         "Take the outer step, if its exchange has had its time."
-        if not (bucket.pending and self.options.schedule.should_mix(bucket.steps, bucket.phase)):
+        if self.options.schedule.should_mix(bucket.steps, bucket.phase):
+            self.finish_exchanges(bucket)
+
+    def finish_exchanges(self, bucket: GossipBucket) -> None:
+        if not bucket.pending:
             return
         self.wait_for(bucket)
         bucket.read_weights()
         self._fit_memory(bucket)
         for at, messages in in_chunks(bucket.wire, bucket.flat, bucket.pending.messages):
-            self._outer_step(bucket, at, self._mean_change(bucket.wire, bucket.flat[at], messages))
+            change = self._mean_change(bucket.wire, bucket.flat[at], messages)
+            with bucket.without_outer_step(at, partial(self._move_to_mean, bucket.wire, messages, change)):
+                self._outer_step(bucket, at, change)
         bucket.write_weights()
         bucket.pending = None
 
@@ -79,12 +86,20 @@ class DiLoCoEngine(GossipEngine):
             wire.add(total, message, 1 / n)
         return total
 
+    def _move_to_mean(self, wire: Wire, messages: list[Tensor], mean_change: Tensor) -> Tensor:
+        "Return the replicas' mean minus this replica's weights, both as they were sent."
+        is_summed = wire.sums and self.workers.models > 2
+        wire.add(move := -mean_change, messages[0 if is_summed else self.workers.model_rank], 1.0)
+        return move
+
     def _encode(self, bucket: GossipBucket) -> Tensor:
         "The message of the change since the latest outer step, in the memory of the one before."
         self._fit_memory(bucket)
         shared, left_out = bucket.memory["shared"], bucket.memory.get("left out")
         if left_out is None:
             return torch.sub(shared, bucket.flat, out=bucket.send_buffer)
+        for at in bucket.spans(bucket.edits.plain):  # these weights are not reset, so they still contain their error
+            left_out[at] = 0
         change = left_out.mul_(bucket.wire.error_feedback).add_(shared).sub_(bucket.flat)
         return encode_change(bucket.wire, change, bucket.send_buffer)
 
@@ -92,7 +107,7 @@ class DiLoCoEngine(GossipEngine):
         "Start to exchange the change since the latest outer step, if the bucket's phase has come."
         if not self.algorithm.is_due(bucket):
             return
-        bucket.note_weights()
+        bucket.read_weights()
         message = bucket.send_buffer = self._encode(bucket)
         bucket.pending = bucket.exchange.start(
             message, self.topology.peers(self.workers.model_rank, 0), bucket.channel, bucket.wire.sums

@@ -29,11 +29,12 @@ from rscd_nb.distributed.evaluation import Evaluation
 from rscd_nb.distributed.loaded_weights import LoadedWeights, weights_loaded
 from rscd_nb.distributed.loop_check import GradientSharing, shares_moment
 from rscd_nb.distributed.noise import remembers_squares
-from rscd_nb.distributed.optimizer_buckets import OptimizerBuckets
+from rscd_nb.distributed.optimizer_buckets import OptimizerBuckets, weights_of
 from rscd_nb.distributed.optimizer_hooks import register_monitor
 from rscd_nb.distributed.process_group import Lookout
 from rscd_nb.distributed.replicas import shared_parameters, trained_parameters
 from rscd_nb.distributed.transport import backend_for
+from rscd_nb.distributed.weight_edits import WeightEdits
 
 # %% ../../nbs/distributed/loop_monitor.ipynb #97ee005b
 @cache
@@ -114,6 +115,7 @@ class LoopMonitor:
         self._engine: GossipEngine = model.engine
         self._workers, self._buckets = self._engine.workers, self._engine.buckets
         self.optimizers, self.loaded = OptimizerBuckets(self._engine), LoadedWeights(self._engine)
+        self.edits = WeightEdits(self._engine)
         self.buffers = Buffers(model.module, self._workers, model.broadcast_buffers)
         settings = model.correct_noise, self._engine.options.compression
         callbacks = _weakly(self._share_weights), _weakly(self._check_start)
@@ -162,13 +164,17 @@ class LoopMonitor:
             self.send_late()
             if self._is_new_turn:  # the forward pass was in eval mode, or bypassed the wrapper
                 self._finish_rounds()
-            if self.loaded.was_replaced and self._buckets and self.loaded.have_all_loaded(self.gradients.passes):
-                for bucket in self._buckets:
-                    self.optimizers.remember_weights(bucket)
+            stepped, is_synced = set(map(id, weights_of(optimizer))), self.model.require_backward_grad_sync
+            if not self.loaded.was_replaced:
+                self.note_changes(True, [bucket for bucket in self._buckets if id(bucket.params[0]) not in stepped])
+            for bucket in self._buckets:
+                bucket.record_edits(is_training=True)
+            if is_synced:
+                self.edits.settle(self.gradients.passes, self.gradients.time_to_meet, self.loaded.was_replaced)
             buckets = self.optimizers.buckets_of(optimizer)
             self.loaded.has_new_weights = self.loaded.has_new_state = False
             _apply_deferred(buckets)
-            self._engine.before_update(buckets, self.model.require_backward_grad_sync)
+            self._engine.before_update(buckets, is_synced)
 
     def end_step(self, optimizer: Optimizer) -> None:
         "Send the updated weights, after an optimizer step."
@@ -176,12 +182,16 @@ class LoopMonitor:
         self.exchanged_for += 1
         self.evaluation.is_within_step = False
         self.evaluation.watch_module()
-        if self.model.require_backward_grad_sync and not self.gradients.are_averaged:
-            with self._workers.communication():
-                buckets = self.optimizers.buckets_of(optimizer)
+        if self.gradients.are_averaged:
+            return
+        with self._workers.communication():
+            buckets = self.optimizers.buckets_of(optimizer)
+            if self.model.require_backward_grad_sync:
                 self._stepped = [*(() if self._is_new_turn else self._stepped), buckets]
                 self._is_new_turn = False
                 self._send(buckets)
+            for bucket in buckets:
+                bucket.note_weights()
 
     def _notify_join(self, is_early: bool = False) -> None:
         "Notify ranks that have run out of batches of this step, once."
@@ -197,7 +207,7 @@ class LoopMonitor:
             self.send_late()
             for buckets in self._stepped:
                 self._notify_join()
-                with _deferred([bucket for bucket in buckets if bucket.is_sent_late]):
+                with self._engine.changing(buckets), _deferred([bucket for bucket in buckets if bucket.is_sent_late]):
                     self._engine.before_update(buckets, has_gradients=False)
                     self._engine.after_update(buckets)
 
@@ -208,7 +218,6 @@ class LoopMonitor:
             if self._uses_nccl:  # all ranks must launch in one order, and only some may have seen a change
                 bucket.is_sent_late = False
             elif bucket.is_sent_late:
-                bucket.note_weights()
                 self._late.append(bucket)
         self._engine.after_update([bucket for bucket in due if not bucket.is_sent_late])
 
@@ -218,14 +227,15 @@ class LoopMonitor:
             for bucket in self._late:
                 bucket.is_sent_late = bucket.is_changed(is_training=True)
             late, self._late = self._late, []
-            with self._workers.communication():
+            with self._engine.changing(late):
                 self._engine.after_update(late)
 
     def _finish_rounds(self) -> None:
         "Run the remaining gossip rounds, on all ranks. Edited weights stay unchanged until the next update."
         if unfinished := [bucket for bucket in self._buckets if bucket.rounds_left]:
             may_mix = self.allows_mixing()
-            with self._workers.communication(), _deferred([b for b in unfinished if b.is_sent_late or not may_mix]):
+            edited = [bucket for bucket in unfinished if bucket.is_sent_late or not may_mix]
+            with self._engine.changing(unfinished), _deferred(edited):
                 self._engine.finish_rounds(unfinished)
 
     def meet(self, call: str) -> None:
@@ -233,12 +243,12 @@ class LoopMonitor:
         self.send_late()
         everyone = self._workers.meet(call, [bucket.steps for bucket in self._buckets], self._finish_rounds)
         most = [max(steps) for steps in zip(*everyone)]
-        with self._workers.communication():
-            while behind := [bucket for bucket, steps in zip(self._buckets, most) if bucket.steps < steps]:
+        while behind := [bucket for bucket, steps in zip(self._buckets, most) if bucket.steps < steps]:
+            with self._engine.changing(behind):
                 self._engine.before_update(behind, has_gradients=False)  # step by step, as the others sent them
                 self._engine.after_update(behind)
-                self._finish_rounds()
-                self.gradients.cycle.forward()  # the next forward pass must not catch up again
+            self._finish_rounds()
+            self.gradients.cycle.forward()  # the next forward pass must not catch up again
 
     def before_forward(self) -> None:
         "Catch up with the peers, and prepare for a backward pass or an evaluation."
@@ -273,7 +283,7 @@ class LoopMonitor:
         "Return whether pending messages may be mixed now. Checks for edits first."
         if self.loaded.was_replaced or self.evaluation.is_averaged:
             return False
-        self.note_changes(torch.is_grad_enabled())
+        self.note_changes(torch.is_grad_enabled(), self._buckets)
         return True
 
     def after_forward(self, args: Any, kwargs: Any) -> None:
@@ -282,9 +292,9 @@ class LoopMonitor:
         if torch.is_grad_enabled():
             self.evaluation.latest_inputs.keep(args, kwargs)
 
-    def note_changes(self, is_training: bool) -> None:
+    def note_changes(self, is_training: bool, buckets: list[GossipBucket]) -> None:
         "Check whether the loop has edited weights since the optimizer step."
-        for bucket in self._buckets:
+        for bucket in buckets:
             if bucket.pending and not bucket.is_sent_late:
                 bucket.is_sent_late = bucket.is_changed(is_training)
 
@@ -307,6 +317,14 @@ class LoopMonitor:
         for known in (self.optimizers, self._late, self._stepped):
             known.clear()
         self._has_notified = False
+
+    def before_saving(self) -> None:
+        "Bring the buckets' state up to date with what the loop has done since the last step."
+        self.send_late()
+        if not self.evaluation.is_averaged:
+            self.note_changes(False, self._buckets)
+            for bucket in self._buckets:
+                bucket.record_edits(is_training=False)
 
     def state_dict(self) -> dict[str, Any]:
         "Return the state of the evaluations, and the buckets of the latest step."
@@ -344,11 +362,11 @@ class WithoutBatches(JoinHook):
                 )
             stepped = monitor._stepped or [model.engine.buckets]
             turn = next(self._turns) % len(stepped)
-            if turn == 0:  # as in the others' forward pass
-                model.engine.finish_rounds(model.engine.buckets)
-            buckets = stepped[turn]
-            model.engine.before_update(buckets, has_gradients=False)
-            model.engine.after_update(buckets)
+            with model.engine.changing(model.engine.buckets):
+                if turn == 0:  # as in the others' forward pass
+                    model.engine.finish_rounds(model.engine.buckets)
+                model.engine.before_update(stepped[turn], has_gradients=False)
+                model.engine.after_update(stepped[turn])
 
     def post_hook(self, is_last_joiner: bool) -> None:
         "Align the counts of backward passes. After a fallback, take the weights of a rank that finished last."

@@ -7,8 +7,8 @@ __all__ = []
 
 # %% ../../nbs/distributed/replicas.ipynb #8efde30c
 import zlib
-from collections.abc import Callable, Iterable, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Generator, Iterable, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
 import torch
@@ -79,3 +79,18 @@ def skip_equal_tensors() -> AbstractContextManager:
         sync(module=module, process_group=process_group, params_and_buffers_to_ignore=ignored, **given)
 
     return ddp_broadcasts_by(sync_differing)
+
+# %% ../../nbs/distributed/replicas.ipynb #ed31b25d
+@contextmanager
+def in_mode(modules: Sequence[nn.Module], is_training: bool) -> Generator[None]:
+    "Call `train(is_training)` on modules, and restore the mode of each submodule afterwards."
+    modes = [(m, m.training) for module in modules for m in module.modules()]
+    try:
+        for module in modules:
+            module.train(is_training)
+        yield
+    finally:
+        for m, mode in modes:  # parents come first
+            if m.training != mode:
+                m.train(mode)
+                m.training = mode  # even if `train` is overridden to do nothing

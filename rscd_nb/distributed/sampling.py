@@ -123,6 +123,12 @@ def _joined(tensors: list[Tensor]) -> Tensor:
 
 # %% ../../nbs/distributed/sampling.ipynb #50193b06
 _WATCHED, _OF_EACH = 4096, 32  # elements of all parameters; the least of each
+_MAX_QUEUED = 8
+
+
+def _differ(a: Tensor, b: Tensor) -> Tensor:
+    "Compare bits, so that a NaN equals itself."
+    return a.view(torch.int32) != b.view(torch.int32)
 
 
 class ChangeDetector:
@@ -142,13 +148,14 @@ class ChangeDetector:
                 indices.append(torch.randint(size, (count,), generator=draw, device="cpu"))
             else:
                 indices.append(torch.arange(size, device="cpu"))
-        self._sampler = Sampler(indices, flat.device)
+        self._sampler, self._counts = Sampler(indices, flat.device), [len(at) for at in indices]
         offsets = [start + _offsets(at, p) for p, start, at in zip(params, starts, indices)]
         self._in_flat = torch.cat(offsets).to(flat.device)
         self._versions: list[int] = []
-        self._seen: Tensor | None = None
+        self.seen: Tensor | None = None
         self._answer: bool | None = None  # of the latest comparison that was read during training
         self._unread: tuple[int, HostCopy] | None = None  # a later comparison, and its step
+        self._queue: list[tuple[int | None, HostCopy]] = []  # pairs of samples on their way to the host, by step
 
     def _sample(self, are_in_flat: bool) -> Tensor:
         return self._flat.index_select(0, self._in_flat) if are_in_flat else self._sampler(self._params)
@@ -158,19 +165,19 @@ class ChangeDetector:
         are_in_flat: bool,  # whether all parameters lie in the flat tensor
     ) -> None:
         "Remember the parameters as they are now."
-        self._versions, self._seen = [p._version for p in self._params], self._sample(are_in_flat)
+        self._versions, self.seen = [p._version for p in self._params], self._sample(are_in_flat)
 
     def is_changed(
         self,
         are_in_flat: bool,  # as for `note`
         step: int | None = None,  # of the training; None: the host may wait for the device
     ) -> bool:
-        "Tell whether the parameters have changed."
-        if self._seen is None:
+        "Return whether any parameter has changed."
+        if self.seen is None:
             return False
-        if [p._version for p in self._params] != self._versions:
+        if self._counted():
             return True
-        differs = (self._sample(are_in_flat) != self._seen).any()
+        differs = _differ(self._sample(are_in_flat), self.seen).any()
         if step is None or not is_gpu(differs.device):
             return bool(differs)
         if self._answer is None:
@@ -179,3 +186,35 @@ class ChangeDetector:
             self._answer = bool(self._unread[1].value())
         self._unread = step, HostCopy(differs)
         return self._answer
+
+    def take_changes(
+        self,
+        are_in_flat: bool,  # as for `note`
+        step: int | None = None,  # as for `is_changed`
+    ) -> dict[int, float]:  # by index: the size of the change, relative to the weights; NaN if either is not finite
+        "Return the parameters that have changed, and call `note`."
+        before, changes = self.seen, dict.fromkeys(self._counted(), 0.0)
+        self.note(are_in_flat)
+        if before is None or self.seen is None:
+            return {}
+        if not is_gpu(before.device):
+            return changes | self._sizes(before, self.seen)
+        self._queue.append((step, HostCopy(torch.stack([before, self.seen]))))
+        while self._queue and (step is None or self._queue[0][0] != step or len(self._queue) > _MAX_QUEUED):
+            changes |= self._sizes(*self._queue.pop(0)[1].value())
+        return changes
+
+    def _counted(self) -> list[int]:
+        "Return the parameters on which torch has counted an in-place operation."
+        return [k for k, (p, version) in enumerate(zip(self._params, self._versions)) if p._version != version]
+
+    def _sizes(self, before: Tensor, now: Tensor) -> dict[int, float]:
+        if not _differ(before, now).any():
+            return {}
+        scale, parts = before.square().nanmean(), enumerate(zip(before.split(self._counts), now.split(self._counts)))
+        changed = ((k, a, b) for k, (a, b) in parts if _differ(a, b).any())
+        return {k: float((b - a).square().mean() / a.square().mean().maximum(scale)) ** 0.5 for k, a, b in changed}
+
+    def resume(self, seen: Tensor | None) -> None:
+        "Compare with a saved `seen` from now on. Loading the weights that it was taken from is no change."
+        self.seen, self._versions, self._queue = None if seen is None else seen.to(self._flat.device), [], []

@@ -118,7 +118,7 @@ class StreamEngine(GossipEngine):
             return
         if stream.pacer:
             stream.pacer.end_step(bucket.steps, self.load)
-        bucket.note_weights()
+        bucket.read_weights()
         if stream.sent_ahead:
             stream.sent_ahead -= 1
             return
@@ -154,7 +154,7 @@ class StreamEngine(GossipEngine):
             start < old.span.stop and old.span.start < stop for old in stream.in_flight
         ):  # sent under another schedule
             self._mix_oldest(bucket)
-            bucket.note_weights()
+            bucket.read_weights()
         tensors = bucket.flat, bucket.wire_state[group][0], bucket.memory["error"]
         forms = [stream.least.at_least(schedule.compression).of(at) for at, _ in parts]
         encoded = [form.encode(*(t[at] for t in tensors)) for (at, _), form in zip(parts, forms)]
@@ -178,7 +178,9 @@ class StreamEngine(GossipEngine):
             stream.in_flight[0].pending.wait()
         shares = [(2 - bucket.mixing_weight(group, member)) / len(group) for member in group]
         bucket.read_weights()
-        mix_fragment(bucket, stream.in_flight.pop(0), shares)
+        fragment, me = stream.in_flight.pop(0), group.index(self.workers.model_rank)
+        with bucket.without_outer_step(fragment.span, lambda: _move_to_mean(fragment, shares, me)):
+            mix_fragment(bucket, fragment, shares)
         bucket.write_weights()
         bucket.pending = stream.oldest
 
@@ -187,13 +189,24 @@ class StreamEngine(GossipEngine):
 
     def mix_all(self, buckets: Iterable[GossipBucket]) -> None:
         for bucket in filter(_has_due, buckets):
-            with self.workers.communication():
+            with self.changing([bucket], torch.is_grad_enabled()):
                 self.algorithm.mix(bucket)
-                bucket.note_weights()  # so that this change does not count as an edit
+
+    def finish_exchanges(self, bucket: GossipBucket) -> None:
+        while bucket.stream.in_flight:
+            self._mix_oldest(bucket)
 
     def end_overlap(self) -> None:
         for bucket in self.buckets:
             bucket.stream.in_flight = [fragment._replace(due=0) for fragment in bucket.stream.in_flight]
+
+
+def _move_to_mean(fragment: Fragment, shares: Sequence[float], me: int) -> Tensor:
+    "Return the group's mean minus this replica's weights, both as they were sent."
+    move = torch.zeros_like(fragment.sent)
+    for k, (message, share) in enumerate(zip(fragment.pending.messages, shares)):
+        fragment.format.add(move, message, share - (k == me))
+    return move
 
 
 def _has_due(bucket: GossipBucket) -> bool:

@@ -21,7 +21,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import rscd_nb
 from ..core import UserError
-from ..distributed.ddp_interface import picklable, take_attributes, original_ddp
+from ..distributed.ddp_interface import original_ddp, picklable, take_attributes
 from ..distributed.methods import ddp_arguments, parallelize, use_method
 from ..torch_patches import replace_ddp_members, wrap_ddp_init
 
