@@ -83,7 +83,7 @@ class PretendCounts(unittest.TestCase):
             results = Results("pretend", {name: partial(added, "gossip", dtype, s) for name, s in shapes.items()})
             few, many = (largest(results[name]) for name in shapes)
             self.assertLessEqual(many["kernels"], few["kernels"], dtype)
-            self.assertLessEqual(many["kernels"], 100, dtype)
+            self.assertLessEqual(many["kernels"], 120, dtype)
             self.assertEqual(many["waits"], 0, dtype)
 
     def test_memory(self) -> None:

@@ -262,8 +262,9 @@ class GossipBucket(FlatParameters, Renamed):
             self._changes.note(not self._copied)
 
     def is_changed(self, is_training: bool) -> bool:
-        "Return whether the weights have been edited since. While training, the host does not wait for the GPU."
-        return self.may_change and self._changes.is_changed(not self._copied, self.steps if is_training else None)
+        "Return whether weights were edited since the last step. While training, the host does not wait for the GPU."
+        is_new = self.may_change and self._changes.is_changed(not self._copied, self.steps if is_training else None)
+        return is_new or self.steps in self.edits.edited_in.values()
 
     def record_edits(self, is_training: bool) -> None:
         "Add the edits since `note_weights` to `self.edits`."

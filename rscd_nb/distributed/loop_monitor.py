@@ -29,7 +29,7 @@ from rscd_nb.distributed.evaluation import Evaluation
 from rscd_nb.distributed.loaded_weights import LoadedWeights, weights_loaded
 from rscd_nb.distributed.loop_check import GradientSharing, shares_moment
 from rscd_nb.distributed.noise import remembers_squares
-from rscd_nb.distributed.optimizer_buckets import OptimizerBuckets, weights_of
+from rscd_nb.distributed.optimizer_buckets import OptimizerBuckets
 from rscd_nb.distributed.optimizer_hooks import register_monitor
 from rscd_nb.distributed.process_group import Lookout
 from rscd_nb.distributed.replicas import shared_parameters, trained_parameters
@@ -164,12 +164,9 @@ class LoopMonitor:
             self.send_late()
             if self._is_new_turn:  # the forward pass was in eval mode, or bypassed the wrapper
                 self._finish_rounds()
-            stepped, is_synced = set(map(id, weights_of(optimizer))), self.model.require_backward_grad_sync
-            if not self.loaded.was_replaced:
-                self.note_changes(True, [bucket for bucket in self._buckets if id(bucket.params[0]) not in stepped])
             for bucket in self._buckets:
                 bucket.record_edits(is_training=True)
-            if is_synced:
+            if is_synced := self.model.require_backward_grad_sync:
                 self.edits.settle(self.gradients.passes, self.gradients.time_to_meet, self.loaded.was_replaced)
             buckets = self.optimizers.buckets_of(optimizer)
             self.loaded.has_new_weights = self.loaded.has_new_state = False
@@ -283,7 +280,7 @@ class LoopMonitor:
         "Return whether pending messages may be mixed now. Checks for edits first."
         if self.loaded.was_replaced or self.evaluation.is_averaged:
             return False
-        self.note_changes(torch.is_grad_enabled(), self._buckets)
+        self.note_changes(torch.is_grad_enabled())
         return True
 
     def after_forward(self, args: Any, kwargs: Any) -> None:
@@ -292,9 +289,9 @@ class LoopMonitor:
         if torch.is_grad_enabled():
             self.evaluation.latest_inputs.keep(args, kwargs)
 
-    def note_changes(self, is_training: bool, buckets: list[GossipBucket]) -> None:
+    def note_changes(self, is_training: bool) -> None:
         "Check whether the loop has edited weights since the optimizer step."
-        for bucket in buckets:
+        for bucket in self._buckets:
             if bucket.pending and not bucket.is_sent_late:
                 bucket.is_sent_late = bucket.is_changed(is_training)
 
@@ -322,7 +319,7 @@ class LoopMonitor:
         "Bring the buckets' state up to date with what the loop has done since the last step."
         self.send_late()
         if not self.evaluation.is_averaged:
-            self.note_changes(False, self._buckets)
+            self.note_changes(is_training=False)
             for bucket in self._buckets:
                 bucket.record_edits(is_training=False)
 
