@@ -102,7 +102,7 @@ DIGESTS: dict[str, dict[str, str]] = {
         "GossipEngine.is_due": "58fbc2c69a2b",
         "GossipEngine.layer_by_layer": "446316afb216",
         "GossipEngine.mix": "a1556ac7de64",
-        "GossipEngine.mix_all": "a239b077e4d6",
+        "GossipEngine.mix_all": "53faaec72e60",
         "GossipEngine.send": "3f9c1c3f8ed1",
         "GossipEngine.update": "be092acc612f",
         "GossipPeer": "23f02dbb58a9",
@@ -124,7 +124,7 @@ DIGESTS: dict[str, dict[str, str]] = {
         "mix_weights": "826bbacc8fe9",
         "move_to_mean": "3327d3c95a01",
         "outer_step": "60af97c22bf4",
-        "send_weights": "62f221c4e965",
+        "send_weights": "0e021a7f1e22",
     },
     "training.train": {
         "CONFUSED": "bc62308140c6",

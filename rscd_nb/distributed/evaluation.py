@@ -88,6 +88,8 @@ class Evaluation:
                     for k, (t, mine) in enumerate(zip(tensors, own)):
                         if not sums or sums[k] == checksum([t]):
                             t.data.copy_(mine)
+                    for bucket in engine.buckets:
+                        bucket.read_weights()
 
     @contextmanager
     def _unwatched(self) -> Generator[None]:
@@ -138,6 +140,7 @@ class Evaluation:
             self.latest_inputs.measure(self._workers.average)
             for bucket in engine.buckets:
                 bucket.read_weights()
+                bucket.read_weights()  # drops low-order bits that exceed the precision of the new 16-bit value
         self._buffers.note()
 
     def _mix_and_keep(self, buckets: list[GossipBucket]) -> None:
