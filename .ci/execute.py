@@ -1,6 +1,6 @@
 """Executes notebooks, so that the site shows what they print and draw. Of the slow cells, only some figures run.
 
-python .ci/execute.py [NOTEBOOK ...], by default all but the chapters, whose outputs are committed"""
+python .ci/execute.py [NOTEBOOK ...], by default all whose outputs are not committed"""
 
 import os
 import sys
@@ -13,13 +13,15 @@ from nbdev.config import get_config
 
 ROOT = Path(__file__).resolve().parent.parent
 WIDGET = "application/vnd.jupyter.widget-view+json"
-CHAPTERS = (  # committed with their outputs, which .ci/outputs.py writes
+CHAPTERS = (
     "nbs/data/pipeline.ipynb",
     "nbs/models/resnet50.ipynb",
     "nbs/distributed/engine.ipynb",
     "nbs/training/train.ipynb",
     "nbs/experiments/train.ipynb",
 )
+TUTORIALS = tuple(sorted(f"nbs/tutorials/{path.name}" for path in (ROOT / "nbs/tutorials").glob("*.ipynb")))
+WITH_OUTPUTS = (*CHAPTERS, *TUTORIALS)  # committed with their outputs, which .ci/outputs.py writes
 ILLUSTRATED = (  # their text discusses figures that slow cells draw
     "nbs/data/partition.ipynb",
     "nbs/distributed/compression.ipynb",
@@ -65,7 +67,7 @@ def main() -> None:
     """Execute the notebooks that the command line names, or all."""
     os.environ["IN_TEST"] = "1"  # as nbdev_test does: tutorials train anew, in a temporary folder
     os.environ["RSCD_LOG_STREAM"] = "stderr"  # log lines are not for pages
-    without_outputs = set((ROOT / "nbs").rglob("*.ipynb")) - {ROOT / name for name in CHAPTERS}
+    without_outputs = set((ROOT / "nbs").rglob("*.ipynb")) - {ROOT / name for name in WITH_OUTPUTS}
     for path in map(Path, sys.argv[1:]) if sys.argv[1:] else sorted(without_outputs):
         path = path.resolve()
         if any(part.startswith((".", "_")) for part in path.relative_to(ROOT).parts):

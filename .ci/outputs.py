@@ -1,24 +1,26 @@
-"""Refreshes the outputs that are committed with the chapters: executes them, and keeps what a reader should see.
+"""Refresh the committed outputs of chapters and tutorials: execute them, and keep what a reader should see.
 
-python .ci/outputs.py [NOTEBOOK ...], all chapters by default"""
+python .ci/outputs.py [NOTEBOOK ...], all of them by default. Some print measured times, so use an idle machine."""
 
 import base64
 import io
 import json
 import os
 import re
+import socket
 import sys
 import tempfile
 from pathlib import Path
 from typing import Any
 
 import nbformat
-from execute import CHAPTERS, ROOT, WIDGET, Client
+from execute import ROOT, WIDGET, WITH_OUTPUTS, Client
 from nbdev.clean import clean_nb
 from PIL import Image
 
-MAX_BYTES = 200_000  # of a chapter's outputs
+MAX_BYTES = 200_000  # of a notebook's outputs
 LOCAL_PATH = re.compile(r"(?<![\w.<])/(?:tmp|home|root|Users|var)/")
+TUTORIAL_FOLDER = re.compile(rf"{re.escape(tempfile.gettempdir())}/rscd-tutorial-\w+/")  # stands in for the checkout
 
 
 def compressed(png: str) -> dict[str, str]:
@@ -33,16 +35,18 @@ def compressed(png: str) -> dict[str, str]:
 
 
 def trim(cell: Any) -> None:
-    """Drop a cell's log lines, warnings and progress bars, and compress its figures."""
+    """Drop a cell's log lines, warnings and progress bars, make its paths relative, and compress its figures."""
     cell.outputs = [output for output in cell.outputs if output.get("name") != "stderr"]
     cell.outputs = [output for output in cell.outputs if WIDGET not in output.get("data", {})]
-    for data in (output.get("data", {}) for output in cell.outputs):
-        if "image/png" in data:
-            data.update(compressed(data.pop("image/png")))
+    for output in cell.outputs:
+        if "text" in output:
+            output.text = TUTORIAL_FOLDER.sub("", output.text)
+        if "image/png" in output.get("data", {}):
+            output.data.update(compressed(output.data.pop("image/png")))
 
 
-def problems(notebook: dict) -> list[str]:
-    """Why a notebook's outputs cannot be committed."""
+def problems(notebook: dict, host: str = "") -> list[str]:
+    """Why a notebook's outputs, computed on `host`, cannot be committed."""
     outputs = [output for cell in notebook["cells"] for output in cell.get("outputs", [])]
     text = json.dumps(outputs)
     text, size = re.sub(r'"image/\w+": "[^"]*"|\\n', " ", text), len(text)
@@ -51,12 +55,13 @@ def problems(notebook: dict) -> list[str]:
         "an output is an error": any(output["output_type"] == "error" for output in outputs),
         "an output has a path of this machine": LOCAL_PATH.search(text)
         or any(f"{folder}/" in text for folder in (ROOT, tempfile.gettempdir())),
+        f"an output has this machine's name, {host}": host and re.search(rf"\b{re.escape(host)}\b", text),
     }
     return [problem for problem, is_found in found.items() if is_found]
 
 
 def refresh(path: Path) -> None:
-    """Execute a chapter without its slow cells, and save it as `nbdev_clean` would."""
+    """Execute a notebook without its slow cells, and save it as `nbdev_clean` would."""
     notebook = nbformat.read(path, as_version=4)
     code = [cell for cell in notebook.cells if cell.cell_type == "code"]
     for cell in code:
@@ -67,18 +72,18 @@ def refresh(path: Path) -> None:
     for cell in code:
         trim(cell)
     clean_nb(notebook, allowed_cell_metadata_keys=["tags"])
-    if found := problems(notebook):
+    if found := problems(notebook, socket.gethostname()):
         sys.exit(f"{path.relative_to(ROOT)} was not saved: {'; '.join(found)}.")
     nbformat.write(notebook, path)
 
 
 def main() -> None:
-    """Refresh the chapters that the command line names, or all."""
+    """Refresh the notebooks that the command line names, or all."""
     os.environ |= {"IN_TEST": "1", "RSCD_LOG_STREAM": "stderr"}
-    chapters = [ROOT / name for name in CHAPTERS]
-    for path in [Path(name).resolve() for name in sys.argv[1:]] or chapters:
-        if path not in chapters:
-            sys.exit(f"{path} is not committed with outputs; choose among {', '.join(CHAPTERS)}.")
+    notebooks = [ROOT / name for name in WITH_OUTPUTS]
+    for path in [Path(name).resolve() for name in sys.argv[1:]] or notebooks:
+        if path not in notebooks:
+            sys.exit(f"{path} is not committed with outputs; name a chapter or a tutorial.")
         print(path.relative_to(ROOT), flush=True)
         refresh(path)
 

@@ -1,10 +1,14 @@
-"""Outputs in the repository: the chapters have small ones, and no other notebook has any."""
+"""Outputs in the repository: chapters and tutorials have small ones, and no other notebook has any."""
 
 import json
+import re
+import tempfile
 import unittest
 
-from execute import CHAPTERS, ROOT
-from outputs import problems
+import nbformat
+from execute import CHAPTERS, ROOT, TUTORIALS, WITH_OUTPUTS
+from outputs import problems, trim
+from suite import PAGES
 
 
 def outputs_of(name: str) -> list[dict]:
@@ -25,13 +29,23 @@ class Outputs(unittest.TestCase):
             kinds = {kind for output in outputs_of(name) for kind in output.get("data", {})}
             self.assertIn("image/png", kinds, name)
 
-    def test_chapters_can_be_committed(self):
-        for name in CHAPTERS:
+    def test_tutorials_show_their_results(self):
+        self.assertIn("nbs/tutorials/first_run.ipynb", TUTORIALS)
+        self.assertEqual([name for name in TUTORIALS if not outputs_of(name)], [])
+
+    def test_report_notebooks_link_to_their_report(self):
+        for path in (path for name in PAGES for path in (ROOT / "nbs").rglob(name)):
+            cell = json.loads(path.read_text())["cells"][1]
+            (target,) = re.findall(r"\]\((\S+\.md)\)", "".join(cell["source"]))
+            self.assertNotIn("this notebook", (path.parent / target).read_text(), path.name)
+
+    def test_outputs_can_be_committed(self):
+        for name in WITH_OUTPUTS:
             self.assertEqual(problems(json.loads((ROOT / name).read_text())), [], name)
 
     def test_other_notebooks_have_none(self):
         names = {str(path.relative_to(ROOT)) for path in (ROOT / "nbs").rglob("*.ipynb")}
-        others = [name for name in names - set(CHAPTERS) if "/." not in name]
+        others = [name for name in names - set(WITH_OUTPUTS) if "/." not in name]
         self.assertEqual([name for name in others if outputs_of(name)], [])
 
     def test_paths_and_size_are_found(self):
@@ -39,3 +53,12 @@ class Outputs(unittest.TestCase):
             self.assertEqual(problems(printing(text)), ["an output has a path of this machine"])
         self.assertIn("more than", problems(printing("x" * 200_000))[0])
         self.assertEqual(problems(printing("train/ice/1.jpg at 10 Gbit/s")), [])
+
+    def test_host_name_is_found(self):
+        self.assertEqual(problems(printing("rank 0 on ada"), "ada"), ["an output has this machine's name, ada"])
+        self.assertEqual(problems(printing("adam"), "ada"), [])
+
+    def test_a_tutorials_paths_become_relative(self):
+        text = f"saved in {tempfile.gettempdir()}/rscd-tutorial-a_1/runs/first"
+        trim(cell := nbformat.v4.new_code_cell(outputs=[nbformat.v4.new_output("stream", text=text)]))
+        self.assertEqual(cell.outputs[0].text, "saved in runs/first")

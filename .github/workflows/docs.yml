@@ -12,7 +12,7 @@ jobs:
       - uses: actions/setup-python@v5
         with: { python-version: "3.11" }
       - uses: quarto-dev/quarto-actions/setup@v2
-      # Notebooks are committed without outputs: the site shows what they print and draw today.
+      # Most notebooks are committed without outputs: the site shows what they print and draw today.
       - run: make .venv/tests && .venv/bin/python .ci/execute.py
       - run: make docs
       - uses: peaceiris/actions-gh-pages@v4
