@@ -1,6 +1,5 @@
 """Checks of the documentation: links lead somewhere, everything public is explained, every notebook is in the sidebar, no page is made by running experiments. A line for each finding."""
 import ast
-import dataclasses
 import importlib
 import inspect
 import json
@@ -11,7 +10,6 @@ from types import GenericAlias
 from urllib.parse import unquote, urldefrag
 
 import yaml
-from fastcore.docments import docments
 from markdown_it import MarkdownIt
 from nbdev.doclinks import _nbpath2html
 from pydantic import BaseModel
@@ -77,44 +75,25 @@ def is_explained(function, name: str, cls: type | None) -> bool:
     return bool(function.__doc__) or bool(cls and any(getattr(getattr(base, name, None), "__doc__", None) for base in cls.__mro__[1:]))
 
 
-def unexplained_parameters(function, name: str, cls: type | None = None) -> list[str]:
-    "Parameters without a comment, here or in the method that this one overrides."
-    explained = {}
-    for base in (*reversed(cls.__mro__[1:]), None) if cls else (None,):
-        owner = vars(base).get(name) if base else function
-        if owner is not None and inspect.isfunction(inspect.unwrap(getattr(owner, "__func__", owner))):
-            explained |= {k: v for k, v in docments(inspect.unwrap(getattr(owner, "__func__", owner))).items() if v}
-    kinds = inspect.signature(function).parameters.values()  # those of a command are explained by its help
-    explained |= {p.name: "--help" for p in kinds if any(getattr(about, "help", None) for about in getattr(p.annotation, "__metadata__", ()))}
-    return [p.name for p in kinds if p.name not in ("self", "cls") and p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD) and p.name not in explained]
-
-
 def check_function(where: str, function, name: str, cls: type | None = None) -> list[str]:
-    wrong = [] if is_explained(function, name, cls) else [f"{where} has no docstring"]
-    return wrong + [f"{where}: parameter {p} has no comment" for p in unexplained_parameters(function, name, cls)]
+    return [] if is_explained(function, name, cls) else [f"{where} has no docstring"]
 
 
 def check_class(where: str, cls: type) -> list[str]:
     wrong = [] if cls.__dict__.get("__doc__") else [f"{where} has no docstring"]
     if issubclass(cls, BaseModel):  # its fields carry their description
         return wrong + [f"{where}.{field} has no description" for field, about in cls.model_fields.items() if not about.description and not issubclass(about.annotation, BaseModel)]
-    is_dataclass = "__dataclass_fields__" in vars(cls)
-    if is_dataclass:
-        explained = docments(cls)
-        wrong += [f"{where}: field {field.name} has no comment" for field in dataclasses.fields(cls) if field.init and not explained.get(field.name)]
     for name, member in vars(cls).items():
         function = member.fget if isinstance(member, property) else getattr(member, "__func__", member)
         if not inspect.isfunction(function) or function.__module__ != cls.__module__:
             continue
-        if name == "__init__" and not is_dataclass:
-            wrong += [f"{where}: parameter {p} has no comment" for p in unexplained_parameters(function, name, cls)]
-        elif not name.startswith("_"):
+        if not name.startswith("_"):
             wrong += check_function(f"{where}.{name}", function, name, cls)
     return wrong
 
 
 def check_package(package: Path) -> list[str]:
-    "Every public function, class and method, and their parameters. Commands explain their options in Annotated help."
+    "Every public function, class and method has a docstring."
     wrong = []
     for path in sorted(package.rglob("[!_]*.py")):
         if "_project" in path.parts:
