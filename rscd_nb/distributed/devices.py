@@ -81,7 +81,7 @@ def record_event(
     device: torch.device,
     timing: bool = False,  # True if `elapsed_time` will be called
 ) -> Any:  # an event; None on the CPU
-    "Mark the work that has been queued on the current stream of a device."
+    "Record an event on the current stream of a device."
     if not is_gpu(device):
         return None
     module = torch.get_device_module(device)
@@ -97,7 +97,7 @@ def record_stream(tensor: Tensor) -> None:
 
 
 def new_future(device: torch.device) -> Future:
-    "A future for tensors on `device`: the stream that waits for it also waits for the stream that completed it."
+    "Return a future for tensors on `device`. Waiting for it synchronizes with the stream that completed it."
     return Future(devices=[device] if device.type == "cuda" else None)
 
 
@@ -113,7 +113,7 @@ class SideStream:
         self,
         event: Any,  # from `record_event`; None: wait for nothing
     ) -> Generator[None]:
-        "Queue the block's work on this stream, behind `event`. The host does not wait."
+        "Queue the block's work on this stream, after `event`, without blocking the host."
         if self._stream is None:
             yield
             return
@@ -123,7 +123,7 @@ class SideStream:
             yield
 
     def join(self) -> None:
-        "Have the current stream wait for the work queued on this one. The host does not wait."
+        "Make the current stream wait for the work queued on this one, without blocking the host."
         if self._stream is not None:
             torch.get_device_module(self.device).current_stream(self.device).wait_stream(self._stream)
 
@@ -141,11 +141,11 @@ class HostCopy:
         self._arrival = record_event(tensor.device)
 
     def is_ready(self) -> bool:
-        "Whether `value` would return at once."
+        "Return whether `value` would return without blocking."
         return self._arrival is None or self._arrival.query()
 
     def value(self) -> Tensor:
-        "The copy, once it has arrived."
+        "Wait for the copy, and return it."
         if not self.is_ready():
             self._arrival.synchronize()
         return self._copy
@@ -161,7 +161,7 @@ def copy_each(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:
 
 # %% ../../nbs/distributed/devices.ipynb #955347fd
 class StepTimer:
-    "The times at which a device finishes steps."
+    "Records the times at which a device finishes steps."
 
     def __init__(self) -> None:
         self._times = array("d")
@@ -173,10 +173,10 @@ class StepTimer:
 
     def mark(
         self,
-        device: torch.device | None = None,  # that runs the step; None: the CPU
+        device: torch.device | None = None,  # None: the CPU
     ) -> None:
-        "End a step after the work queued so far. The host does not wait."
-        if device is not None and is_capturing(device):  # the step is recorded, and does not run
+        "Mark the end of a step, after the work queued so far, without blocking the host."
+        if device is not None and is_capturing(device):  # the step is being captured, not run
             self._queued.append((time.perf_counter(), None, None))
             return
         self._queued.append((time.perf_counter(), device, device and record_event(device, timing=True)))
@@ -186,7 +186,7 @@ class StepTimer:
         self,
         wait: bool = False,  # True: block until all marked steps have finished
     ) -> array:  # seconds; the first is the `time.perf_counter()` of its mark. Do not modify the array
-        "The end of each finished step."
+        "Return the end time of each finished step."
         while self._queued:
             now, device, event = self._queued[0]
             if device is not None and is_capturing(device):  # a query would invalidate the capture

@@ -27,7 +27,7 @@ def _is_batch_object(x: Any) -> bool:
 
 
 def _map_tensors(function: Callable[[Tensor], Tensor], inputs: Any, parents: tuple[int, ...] = ()) -> Any:
-    "A copy of `inputs` with each tensor replaced."
+    "Return a copy of `inputs` with `function` applied to each tensor."
 
     def visit(x: Any) -> Any:
         if isinstance(x, Tensor):
@@ -42,21 +42,21 @@ def _map_tensors(function: Callable[[Tensor], Tensor], inputs: Any, parents: tup
 
 
 def _tensors(inputs: Any) -> list[Tensor]:
-    "In the order in which `_map_tensors` visits them."
+    "Return the tensors of `inputs`, in the order in which `_map_tensors` visits them."
     found: list[Tensor] = []
     _map_tensors(lambda x: found.append(x) or x, inputs)
     return found
 
 
 def _bytes(x: Tensor) -> int:
-    "Size of a copy; for a sparse tensor, an upper bound."
+    "Return the size of a copy in bytes; for a sparse tensor, an upper bound."
     if x.layout == torch.strided or x.is_nested:
         return x.numel() * x.element_size()
     return (x._values() if x.is_sparse else x.values()).numel() * (x.element_size() + 8 * x.ndim)
 
 # %% ../../nbs/distributed/input_history.ipynb #82a3ebc7
 def _shorten(args: tuple, kwargs: dict, limit: float) -> tuple[tuple, dict] | None:
-    "The first examples of a batch, in at most `limit` bytes; None if it cannot be cut."
+    "Truncate a batch to at most `limit` bytes. Return None if that is not possible."
     values = [*args, *kwargs.values()]
     batched = [x for x in values if isinstance(x, Tensor) and x.ndim]
     are_flat = all(isinstance(x, (Tensor, int, float, str, type(None))) for x in values)
@@ -73,19 +73,19 @@ class _Pass:
     "The inputs of one forward pass, in host memory."
 
     examples: int
-    inputs: tuple[Any, Any]  # arguments and keywords
-    devices: list[torch.device]  # of its tensors in the forward pass
+    inputs: tuple[Any, Any]  # args and kwargs
+    devices: list[torch.device]  # the original device of each tensor
     autocast: torch.dtype | None  # None: disabled
     bytes: int
 
 
 def _autocast(device: torch.device, dtype: torch.dtype | None) -> AbstractContextManager:
-    "Without the cache, which may hold casts of the weights from before they were averaged."
+    "Return an autocast context without the cache, which may hold casts of the weights from before averaging."
     return torch.autocast(device.type, dtype, enabled=dtype is not None, cache_enabled=False)
 
 
 def _is_plain(x: Any) -> bool:
-    "Tell whether something consists of tensors, numbers and text, in built-in containers."
+    "Return whether `x` consists only of tensors, numbers and strings in built-in containers."
     if type(x) in (list, tuple, dict):
         return all(map(_is_plain, x.items() if isinstance(x, dict) else x))
     return type(x) in (Tensor, bool, int, float, str, type(None))
@@ -96,8 +96,8 @@ class InputHistory:
 
     def __init__(
         self,
-        examples: int,  # older passes are dropped once the newer ones have so many
-        megabytes: float,  # never exceeded
+        examples: int,  # older passes are dropped once the newer ones hold this many examples
+        megabytes: float,  # a hard limit on the stored inputs
     ) -> None:
         self._examples, self._limit = examples, megabytes * 1e6
         self._passes: deque[_Pass] = deque()
@@ -110,16 +110,16 @@ class InputHistory:
 
     @property
     def bytes(self) -> int:
-        "Size of the kept inputs."
+        "The total size of the stored inputs."
         return sum(each.bytes for each in self._passes)
 
     def add(
         self,
         args: tuple,
         kwargs: dict,
-        device: torch.device,  # of the model
+        device: torch.device,  # the model's device
     ) -> None:
-        "Keep the inputs of a forward pass, and the current state of autocast."
+        "Store the inputs of a forward pass, and the current autocast state."
         self._dtype = torch.get_autocast_dtype(device.type) if torch.is_autocast_enabled(device.type) else None
         self._add((args, kwargs), [x.device for x in _tensors((args, kwargs))], self._dtype)
 
@@ -137,7 +137,7 @@ class InputHistory:
         self._passes.append(_Pass(examples, _map_tensors(self._to_host, inputs), devices, autocast, size))
 
     def _to_host(self, x: Tensor) -> Tensor:
-        "A copy that is valid once the side stream has run."
+        "Start a copy to host memory. It is valid once the side stream has finished."
         x = x.detach().clone()
         if not is_gpu(x.device):
             return x
@@ -150,15 +150,15 @@ class InputHistory:
             return x.to("cpu", non_blocking=True)  # torch pins the target
 
     def latest_autocast(self, device: torch.device) -> AbstractContextManager:
-        "A context with the autocast of the latest pass."
+        "Return a context with the autocast state of the latest pass."
         return _autocast(device, self._dtype)
 
     def replay(
         self,
         function: Callable,  # called with the inputs of each pass, oldest first
-        device: torch.device,  # of the model
+        device: torch.device,  # the model's device
     ) -> None:
-        "Repeat the kept passes. One at a time is on the device."
+        "Replay the stored passes, moving one at a time to the device."
         for source in self._streams:
             synchronize(source)
         for each in self._passes:
@@ -168,7 +168,7 @@ class InputHistory:
                 function(*args, **kwargs)
 
     def state_dict(self) -> dict[str, Any]:
-        "The inputs, unless `torch.load(weights_only=True)` would refuse them."
+        "Return the stored inputs, or none if `torch.load(weights_only=True)` would reject them."
         for device in self._streams:
             synchronize(device)
         passes = self._passes if all(_is_plain(each.inputs) for each in self._passes) else []
@@ -180,8 +180,8 @@ class InputHistory:
 
     def load_state_dict(
         self,
-        state: dict[str, Any],  # by `state_dict`, with its tensors on any device
-        device: torch.device,  # of the model
+        state: dict[str, Any],  # from `state_dict`; its tensors may be on any device
+        device: torch.device,  # the model's device
     ) -> None:
         "Resume from a saved state."
         devices = (torch.device("cpu") if on_cpu else device for on_cpu in state["on_cpu"])

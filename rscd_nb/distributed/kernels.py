@@ -17,28 +17,24 @@ f32, i32, u8 = np.float32, np.int32, np.uint8
 
 # %% ../../nbs/distributed/kernels.ipynb #d6510660
 @njit(cache=True)
-def as_bf16(
-    value: np.float32,  # a scale
-) -> np.int16:
-    "A float as the bits of bf16."
+def as_bf16(value: np.float32) -> np.int16:
+    "Round a float32 to bfloat16, and return its bits."
     b = min(f32(value).view(i32), i32(0x7FC00000))  # rounding must not carry a NaN into the sign bit
     return np.int16((b + i32(0x7FFF) + ((b >> i32(16)) & i32(1))) >> i32(16))
 
 
 @njit(cache=True)
-def positive(
-    scale: np.int16,  # by `as_bf16`
-) -> np.float32:
-    "The bits of bf16 as a float above 0."
+def positive(scale: np.int16) -> np.float32:
+    "Convert the result of `as_bf16` to a float32 of at least 1e-30."
     return max(i32(i32(scale) << i32(16)).view(f32), f32(1e-30))
 
 # %% ../../nbs/distributed/kernels.ipynb #eedc307f
-@njit(cache=True, fastmath={"reassoc", "nsz"})  # a sum in any order, so that the processor takes many weights at a time
+@njit(cache=True, fastmath={"reassoc", "nsz"})  # reordering the sum allows vectorization
 def mean_size(
     x: np.ndarray,  # (block,) float32
-    known: np.ndarray,  # the copy of x
+    known: np.ndarray,  # (block,) float32, the peers' copy of x
 ) -> np.float32:
-    "Mean size of the changes of a block."
+    "Return the mean absolute difference between a block and its copy."
     total = f32(0)
     for j in range(len(x)):
         total += abs(x[j] - known[j])
@@ -48,17 +44,17 @@ def mean_size(
 @njit(cache=True)
 def largest(
     x: np.ndarray,  # (block,) float32
-    known: np.ndarray,  # the copy of x
+    known: np.ndarray,  # (block,) float32, the peers' copy of x
 ) -> np.float32:
-    "Largest change of a block."
-    most = i32(0)  # bits of floats without sign are ordered as the floats are, and integers are compared many at a time
+    "Return the largest absolute difference between a block and its copy."
+    most = i32(0)  # nonnegative floats are ordered like their bits, and integer comparisons vectorize
     for j in range(len(x)):
         most = max(most, f32(abs(x[j] - known[j])).view(i32))
     return i32(most).view(f32)
 
 # %% ../../nbs/distributed/kernels.ipynb #04910d41
 def _njit(function: FunctionType, *constants: int | None) -> Callable:
-    "Compile a function that was made for these constants, into a cache of its own."
+    "Compile a closure over these constants, with its own cache files."
     function.__qualname__ += "".join(f"_{c}" for c in constants)  # names the cache's files
     return njit(cache=True, nogil=True, error_model="numpy")(function)
 
@@ -66,17 +62,17 @@ def _njit(function: FunctionType, *constants: int | None) -> Callable:
 @cache
 def encoder(
     block: int,  # weights that share a scale
-    bits: int,  # of a code
-    middle: float,  # the code of no change
-    levels: int | None,  # steps up, and down; None: four values, 0.5 or 1.5 units up or down
-) -> Callable:  # called with weights and their copy, and where to write codes and scales
-    "A compiled `encode`; the copy is brought up to date."
+    bits: int,  # bits per weight
+    middle: float,  # the code that represents zero
+    levels: int | None,  # levels on each side of zero; None: the four values ±0.5 and ±1.5
+) -> Callable:  # takes the weights, their copy, and outputs for the codes and scales
+    "Return a compiled `encode`, which also adds the quantized change to the copy."
     places, width, centre, four, steps = 8 // bits, block * bits // 8, f32(middle), levels is None, f32(levels or 0)
 
     def encode(x: np.ndarray, known: np.ndarray, codes: np.ndarray, scales: np.ndarray) -> None:
         code = np.empty(block, i32)
         for b in range(-1, len(scales)):
-            if b + 1 < len(scales):  # a block ahead, so that the processor need not wait for the scale
+            if b + 1 < len(scales):  # one block ahead, to hide the latency of the reduction
                 own, ref = x[b + 1], known[b + 1]
                 scales[b + 1] = as_bf16(mean_size(own, ref) * f32(1.25) if four else largest(own, ref) / steps)
             if b < 0:
@@ -102,10 +98,10 @@ def encoder(
 @cache
 def mixer(
     block: int,  # weights that share a scale
-    bits: int,  # of a code
-    middle: float,  # the code of no change
-) -> Callable:  # called with weights, their copy, the sender's copy, codes, scales, and the share to take up
-    "A compiled `mix`; weights and the sender's copy are changed."
+    bits: int,  # bits per weight
+    middle: float,  # the code that represents zero
+) -> Callable:  # takes the weights, their copy, the sender's copy, codes, scales, and the mixing weight
+    "Return a compiled `mix`, which updates the weights and the sender's copy in place."
     places, width, mask, centre = 8 // bits, block * bits // 8, i32(2**bits - 1), f32(middle)
 
     def mix(
@@ -124,8 +120,8 @@ def mixer(
 
 # %% ../../nbs/distributed/kernels.ipynb #f0c5d78a
 @cache
-def adder(block: int, bits: int, middle: float) -> Callable:  # called with a total, codes, scales, and the share to add
-    "A compiled `add`, which decodes a message into a sum."
+def adder(block: int, bits: int, middle: float) -> Callable:  # takes a sum, codes, scales, and the message's weight
+    "Return a compiled `add`, which decodes a message and adds it to a sum."
     places, width, mask, centre = 8 // bits, block * bits // 8, i32(2**bits - 1), f32(middle)
 
     def add(total: np.ndarray, codes: np.ndarray, scales: np.ndarray, share: np.float32) -> None:

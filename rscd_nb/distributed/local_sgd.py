@@ -22,7 +22,7 @@ from .options import GossipOptions
 
 # %% ../../nbs/distributed/local_sgd.ipynb #3a2162c6
 class DiLoCoEngine(GossipEngine):
-    "An engine whose workers train alone for some steps; then an outer optimizer moves what they share."
+    "The engine of DiLoCo and local SGD: replicas take local steps, then an outer optimizer updates shared weights."
 
     mixing_keeps_mean = False
 
@@ -42,7 +42,7 @@ class DiLoCoEngine(GossipEngine):
         self._fit_memory(bucket)
 
     def _fit_memory(self, bucket: GossipBucket) -> None:
-        "Keep a momentum and an error feedback only if they are used. A loaded state may have others."
+        "Allocate the momentum and the error feedback if they are used, and drop them otherwise, as after a load."
         for name, is_used in (("momentum", self.options.outer_momentum), ("left out", type(bucket.wire) is not Wire)):
             if not is_used:
                 bucket.memory.pop(name, None)
@@ -53,7 +53,7 @@ class DiLoCoEngine(GossipEngine):
         return self.workers.models > 1 and self.options.schedule.should_send(bucket.steps, bucket.phase)
 
     def mix(self, bucket: GossipBucket) -> None:
-        "Take the outer step, if its exchange has had its time."
+        "Take the outer step, if the pending exchange is due."
         if self.options.schedule.should_mix(bucket.steps, bucket.phase):
             self.finish_exchanges(bucket)
 
@@ -71,13 +71,13 @@ class DiLoCoEngine(GossipEngine):
         bucket.pending = None
 
     def _outer_step(self, bucket: GossipBucket, at: slice, change: Tensor) -> None:
-        "Nesterov's step for one chunk of the weights."
+        "Apply the outer step, SGD with Nesterov momentum, to one chunk of the weights."
         options, shared = self.options, bucket.memory["shared"][at]
         outer_step(shared, bucket.memory["momentum"][at] if options.outer_momentum else None, change, options.schedule)
         bucket.flat[at].lerp_(shared, 0.5) if options.overlap else bucket.flat[at].copy_(shared)
 
     def _mean_change(self, wire: Wire, like: Tensor, messages: list[Tensor]) -> Tensor:
-        "The mean of the messages that have arrived."
+        "Decode the messages, and return their mean."
         n = self.workers.models
         if wire.sums and n > 2:
             return messages[1].div_(n)
@@ -93,7 +93,7 @@ class DiLoCoEngine(GossipEngine):
         return move
 
     def _encode(self, bucket: GossipBucket) -> Tensor:
-        "The message of the change since the latest outer step, in the memory of the one before."
+        "Encode the change since the latest outer step, reusing the previous message's memory."
         self._fit_memory(bucket)
         shared, left_out = bucket.memory["shared"], bucket.memory.get("left out")
         if left_out is None:
@@ -104,7 +104,7 @@ class DiLoCoEngine(GossipEngine):
         return encode_change(bucket.wire, change, bucket.send_buffer)
 
     def send(self, bucket: GossipBucket) -> None:
-        "Start to exchange the change since the latest outer step, if the bucket's phase has come."
+        "Start exchanging the change since the latest outer step, if the bucket is due."
         if not self.algorithm.is_due(bucket):
             return
         bucket.read_weights()
@@ -120,27 +120,27 @@ ONLY_GOSSIP |= {"compression_rank", "wire_rank"}
 
 
 def refuse_options(method: str, options: set[str]) -> None:  # raises UserError
-    "Refuse options that would have no effect."
+    "Raise `UserError` for options that would have no effect with this method."
     if options:
         raise UserError(f"{min(options)} is not an option of {method}; omit it, or choose another method.")
 
 
 class DiLoCoDataParallel(GossipDataParallel):
-    "A module that workers train alone for some steps; then an outer optimizer moves what they share."
+    "A replacement for DDP in which ranks take local steps, and an outer optimizer applies their mean change."
 
     engine_class = DiLoCoEngine
 
     def __init__(
         self,
-        module: nn.Module,  # on its device, the same on all workers
+        module: nn.Module,  # already on its device
         *arguments: Any,  # as for GossipDataParallel
-        sync_every: int | Literal["auto"] = 30,  # steps between two exchanges; auto also chooses the next four
-        outer_lr: float = 0.7,  # of the outer optimizer
-        outer_momentum: float = 0.9,  # Nesterov's
-        fragments: int = 1,  # parts of the model that are exchanged one after the other
-        overlap: int = 0,  # steps that an exchange has to arrive
+        sync_every: int | Literal["auto"] = 30,  # steps between two exchanges; "auto" also sets the next four
+        outer_lr: float = 0.7,  # the outer optimizer's learning rate
+        outer_momentum: float = 0.9,  # the outer optimizer's Nesterov momentum
+        fragments: int = 1,  # parts of the model, exchanged in turn
+        overlap: int = 0,  # steps between sending a fragment and applying it
         compression: str = "fp32",  # fp32, bf16, int8, int4, int2 or topk
-        **options: Any,  # others of GossipDataParallel
+        **options: Any,  # other arguments of GossipDataParallel
     ) -> None:  # raises UserError on all workers
         refuse_options("local SGD and DiLoCo", options.keys() & ONLY_GOSSIP)
         self.outer_options = {"outer_lr": outer_lr, "outer_momentum": outer_momentum}

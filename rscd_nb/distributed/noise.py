@@ -19,18 +19,18 @@ from .devices import is_gpu
 from .sampling import Sampler, run_limit, runs_of
 
 # %% ../../nbs/distributed/noise.ipynb #9bcd61e9
-_SAMPLE, _LEAST = 1024, 64  # sampled elements of each parameter; with a budget, at least
-_MEAN, _RATIO = 0.9, 0.95  # how long the mean gradient, and the products with it, are remembered
+_SAMPLE, _LEAST = 1024, 64  # samples per parameter; the minimum under a budget
+_MEAN, _RATIO = 0.9, 0.95  # decay rates of the mean gradient, and of the inner products
 
 
 @cache
 def _places(size: int) -> Tensor:  # (_SAMPLE,)
-    "Places in a tensor, the same on all workers and in every run."
+    "Return random indices into a tensor, the same on all workers and in every run."
     return torch.randint(size, (_SAMPLE,), generator=torch.Generator().manual_seed(size), device="cpu")
 
 
 class _GradientSampler:
-    "Samples of gradients, scaled to have their expected squared length."
+    "Samples gradients, scaled so that the squared norm is preserved in expectation."
 
     def __init__(self, sizes: list[int], device: torch.device, budget: int | None = None) -> None:
         count = min(max(budget // len(sizes), _LEAST), _SAMPLE) if budget else _SAMPLE
@@ -43,27 +43,27 @@ class _GradientSampler:
 
 
 class GradientNoise:
-    "How much of its length a worker's gradient would keep in the mean over all workers."
+    "Estimates the squared norm of the workers' mean gradient, as a fraction of that of the local gradient."
 
     def __init__(
         self,
-        workers: int,  # whose mean it is
-        budget: int | None = None,  # sampled elements of the whole model, about; None: no limit
+        workers: int,  # the number of gradients in the mean
+        budget: int | None = None,  # approximate number of samples for the whole model; None: no limit
     ) -> None:
         self.workers, self._budget = workers, budget
-        self.steps = 0  # in which gradients were seen
-        self.mean: Tensor | None = None  # (weights, samples), of sampled gradients
-        self.products: Tensor | None = None  # (2,), of the gradient with that mean, and with itself
+        self.steps = 0  # observations so far
+        self.mean: Tensor | None = None  # (weights, samples), moving average of the sampled gradients
+        self.products: Tensor | None = None  # (2,), decayed sums of <gradient, mean> and <gradient, gradient>
         self._sampler: _GradientSampler | None = None
         self._kept: Tensor | None = None  # computed once for each observation
 
     @torch.no_grad()
     def observe(
         self,
-        weights: Sequence[Tensor],  # all of a model, in the same order at every step
-        loss_scale: Tensor | None = None,  # that the gradients still have
+        weights: Sequence[Tensor],  # all parameters of a model, in the same order at every step
+        loss_scale: Tensor | None = None,  # if the gradients have not been unscaled
     ) -> None:
-        "Look at the gradients of a step."
+        "Update the estimate with the current gradients."
         weights = [p for p in weights if p.numel()]
         sizes = [p.numel() for p in weights]
         if self._sampler is None or self._sampler.sizes != sizes:
@@ -72,7 +72,7 @@ class GradientNoise:
         if loss_scale is not None:
             gradients /= loss_scale
         square = gradients.square().sum()
-        gradients = gradients.where(square < torch.inf, 0.0)  # overflown ones tell nothing
+        gradients = gradients.where(square < torch.inf, 0.0)  # ignore gradients that have overflowed
         if self.mean is None or self.products is None or self.mean.shape != gradients.shape:
             self.steps, self.mean = 0, torch.zeros_like(gradients)
             self.products = torch.zeros(2, device=gradients.device)
@@ -83,8 +83,8 @@ class GradientNoise:
         self.steps += 1
 
     @property
-    def kept(self) -> Tensor:  # a number between 1 / workers and 1
-        "The share of the squared length that the mean keeps; 1 while too little was seen."
+    def kept(self) -> Tensor:  # a scalar between 1 / workers and 1
+        "The estimated fraction. It is 1 before the second observation."
         if self.products is None:
             return torch.ones((), device="cpu")
         if self._kept is None:
@@ -93,22 +93,18 @@ class GradientNoise:
         return self._kept
 
     def state_dict(self) -> dict[str, Any]:
-        "What was seen so far."
+        "Return the estimator's state."
         return {"steps": self.steps, "mean": self.mean, "products": self.products}
 
-    def load_state_dict(
-        self,
-        state: dict[str, Any],  # by `state_dict`
-        device: torch.device,  # of the gradients
-    ) -> None:
-        "Go on from a saved state."
+    def load_state_dict(self, state: dict[str, Any], device: torch.device) -> None:
+        "Restore a state, and copy its tensors to `device`."
         self.steps, self._kept = state["steps"], None
         self.mean, self.products = (
             t if t is None else t.to(device, copy=True) for t in (state["mean"], state["products"])
         )
 
 # %% ../../nbs/distributed/noise.ipynb #d8ee7cf0
-_MEMORIES: dict[str, Callable[[dict[str, Any]], float | None]] = {  # of squares: how much of them a step leaves
+_MEMORIES: dict[str, Callable[[dict[str, Any]], float | None]] = {  # the decay rate, by name of the second moment
     "exp_avg_sq": lambda group: float(group["betas"][1]) if "betas" in group else None,
     "square_avg": lambda group: group.get("alpha"),
     "sum": lambda group: 1.0 if "lr_decay" in group else None,
@@ -119,17 +115,17 @@ _WITH_L2 = (torch.optim.Adam, torch.optim.NAdam, torch.optim.RAdam, torch.optim.
 
 
 def _penalty(optimizer: Optimizer, group: dict[str, Any]) -> float:
-    "The multiple of the weights that an optimizer adds to gradients before it squares them."
+    "Return the coefficient of the L2 penalty that an optimizer adds to gradients before squaring them."
     if not (isinstance(optimizer, _WITH_L2) and group.get("weight_decay")) or group.get("decoupled_weight_decay"):
         return 0.0
     return -group["weight_decay"] if group.get("maximize") else group["weight_decay"]
 
 
-_Row = tuple[Tensor, Tensor, Tensor]  # a sum of squares, the gradient, the weight
+_Row = tuple[Tensor, Tensor, Tensor]  # the second moment, the gradient, the parameter
 
 
 def _squares(optimizer: Optimizer, weights: set[int]) -> dict[tuple[float, float], list[_Row]]:
-    "The squares of these weights, given by id. The keys are their decay and the L2 penalty."
+    "Return the rows of the parameters with these ids, grouped by decay rate and L2 penalty."
     found = defaultdict(list)
     for group in optimizer.param_groups:
         held = [(p, g) for p in group["params"] if id(p) in weights and (g := p.grad) is not None and not g.is_sparse]
@@ -153,14 +149,14 @@ def _subtract_on_cpu(rows: list[_Row], factor: float, penalty: float, scale: Ten
         squares.addcmul_(gradient, gradient, value=-factor)
 
 
-_LEAST_IN_BF16 = 6 * 2**-8  # share of a square that stays: five roundings must not make the second moment negative
+_LEAST_IN_BF16 = 6 * 2**-8  # the minimum fraction kept: five roundings must not make the second moment negative
 _INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}  # by size
 
 
 def _subtract_run(
     rows: list[_Row], factor: Tensor, penalty: float, scale: Tensor | None, overflown: Tensor | None
 ) -> None:
-    "Subtract a multiple of the squared gradients of one dtype, without reading a number from their device."
+    "Subtract a multiple of the squared gradients of one dtype, without synchronizing with the host."
     squares, gradients, weights = map(list, zip(*rows))
     dtype, root = gradients[0].dtype, factor.sqrt()  # `_foreach` operations are fused only if all dtypes are equal
     if penalty:
@@ -178,7 +174,7 @@ def _subtract_run(
 
 
 def _in_runs(rows: list[_Row]) -> list[list[_Row]]:
-    "Runs whose temporaries are bounded. A gradient that is larger than a run is halved."
+    "Split rows into batches that bound the temporary memory. A gradient above the limit is halved."
     limit, cut = run_limit([row[1] for row in rows]), []
     for row in rows:
         is_large = row[1].ndim and row[1].numel() * row[1].element_size() > limit
@@ -186,22 +182,20 @@ def _in_runs(rows: list[_Row]) -> list[list[_Row]]:
     return [[cut[k] for k in run] for run in runs_of([row[1] for row in cut], limit)]
 
 
-def remembers_squares(
-    optimizer: Optimizer,  # any
-) -> bool:
-    "Tell whether an optimizer may divide by the length of earlier gradients."
+def remembers_squares(optimizer: Optimizer) -> bool:
+    "Return whether an optimizer's hyperparameters indicate that it keeps a second moment."
     return any(decay_of(group) for group in optimizer.param_groups for decay_of in _MEMORIES.values())
 
 
 @torch.no_grad()
 def remove_noise(
-    optimizer: Optimizer,  # any; one that remembers no squares is left as it is
-    weights: set[int],  # ids of those whose gradients have noise
-    kept: Tensor,  # the share of squares that is to stay, of `GradientNoise`
-    after_step: bool = False,  # whether the gradients have been used already
-) -> bool:  # whether there was something to do
-    "Have an optimizer remember squares as short as those of the mean gradient."
-    overflown, scale = getattr(optimizer, "found_inf", None), getattr(optimizer, "grad_scale", None)  # of GradScaler
+    optimizer: Optimizer,  # left unchanged if it has no second moment
+    weights: set[int],  # ids of the parameters whose gradients are local
+    kept: Tensor,  # the fraction of the squared gradient to keep, from `GradientNoise.kept`
+    after_step: bool = False,  # whether the optimizer has already used these gradients
+) -> bool:  # whether the optimizer has a second moment for these parameters
+    "Correct an optimizer's second moment in place, so that it matches that of the mean gradient."
+    overflown, scale = getattr(optimizer, "found_inf", None), getattr(optimizer, "grad_scale", None)  # GradScaler's
     scale = None if after_step else scale
     found = _squares(optimizer, weights)
     for (decay, penalty), rows in found.items():
@@ -214,7 +208,7 @@ def remove_noise(
         if is_gpu(device):
             for run in _in_runs(rows):
                 _subtract_run(run, factor.reshape(()).to(device), penalty, scale, overflown)
-        elif overflown is None or not overflown:  # and leaves out a step whose gradients have overflown
+        elif overflown is None or not overflown:  # and skips a step whose gradients have overflowed
             _subtract_on_cpu(rows, factor.item(), penalty, scale)
         if after_step:  # the L2 penalty was that of the weights before the step
             torch._foreach_clamp_min_([row[0] for row in rows], 0.0)

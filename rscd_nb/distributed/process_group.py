@@ -38,10 +38,8 @@ _KEPT = {_MMAP_THRESHOLD: 1 << 30, _TRIM_THRESHOLD: (1 << 31) - 1, _TOP_PAD: 1 <
 
 # %% ../../nbs/distributed/process_group.ipynb #0e730008
 @cache
-def keep_freed_memory(
-    device_type: str,  # where the process trains
-) -> None:
-    "Have this process reuse freed memory, if it trains on the CPU."
+def keep_freed_memory(device_type: str) -> None:
+    "Make glibc keep freed memory for reuse, if the process trains on the CPU."
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
     if device_type == "cpu" and mallopt:
         for option, value in _KEPT.items():
@@ -50,10 +48,10 @@ def keep_freed_memory(
 # %% ../../nbs/distributed/process_group.ipynb #56f4673e
 def pick_device(
     device: str,  # auto, cpu or cuda
-    local_rank: int = 0,  # of the worker on its node
-    gpus: int | None = None,  # on this node; None: as torch counts them
+    local_rank: int = 0,
+    gpus: int | None = None,  # on this node; None: `torch.cuda.device_count()`
 ) -> torch.device:  # raises UserError
-    "The device of a worker: a GPU, which others share if there are more workers than GPUs, or the CPU."
+    "Return a worker's device. Workers share GPUs if there are more workers than GPUs."
     gpus = torch.cuda.device_count() if gpus is None else gpus
     if device == "cuda" and gpus == 0:
         raise UserError(
@@ -65,7 +63,7 @@ def pick_device(
 
 
 def _runs_on(capability: tuple[int, int], built_for: list[str]) -> bool:
-    "Tell whether a GPU of this compute capability executes code built for others."
+    "Return whether a GPU of this compute capability can run code built for one of these architectures."
     for name in built_for:
         kind, _, number = name.partition("_")
         if kind not in ("sm", "compute"):  # AMD's names
@@ -78,7 +76,7 @@ def _runs_on(capability: tuple[int, int], built_for: list[str]) -> bool:
 
 
 def _check_gpu(device: torch.device) -> None:
-    "See that torch and the driver can use a GPU, in the process that will; raises UserError."
+    "Raise `UserError` if torch or the driver cannot use the GPU. Call it in the process that will train."
     this = f"torch {torch.__version__} for CUDA {torch.version.cuda}"
     versions = "https://pytorch.org/get-started/previous-versions"
     other = f"install a torch for this machine's CUDA and GPU ({versions}), or set train.device=cpu."
@@ -94,19 +92,19 @@ def _check_gpu(device: torch.device) -> None:
 # %% ../../nbs/distributed/process_group.ipynb #4ffb7c96
 @dataclass(frozen=True)
 class World:
-    "This process among the workers."
+    "The rank, world size and device of this process."
 
-    rank: int  # of this worker, over all nodes
+    rank: int  # the global rank
     size: int  # workers on all nodes
-    local_rank: int  # of this worker on its node
+    local_rank: int
     local_size: int  # workers on this node
-    device: torch.device  # where it computes
+    device: torch.device
     shares_gpu: bool = False  # True if this node has more workers than GPUs
-    mailbox: dict | None = field(default=None, compare=False)  # messages between simulated workers; None: a real one
+    mailbox: dict | None = field(default=None, compare=False)  # messages between simulated workers; None otherwise
 
     @property
     def folder_ranks(self) -> range:
-        "The workers that write to the same run folder: all, or those of this machine if each has a folder of its own."
+        "The ranks that share a run folder: all, or those of this machine if each machine has its own."
         if not os.environ.get("RSCD_OWN_FOLDER"):
             return range(self.size)
         first = self.rank - self.local_rank
@@ -114,15 +112,15 @@ class World:
 
     @property
     def leads_folder(self) -> bool:
-        "True for the worker that writes what a run folder holds once."
+        "Whether this rank writes the files that exist once per run folder."
         return self.rank == self.folder_ranks[0]
 
     @classmethod
     def from_env(
         cls,
-        device: str = "auto",  # as for `pick_device`
+        device: str = "auto",  # auto, cpu or cuda
     ) -> "World":  # raises UserError
-        "Read torchrun's variables; a process without them is alone."
+        "Read torchrun's environment variables. Without them, the world size is 1."
         names = {"RANK": 0, "WORLD_SIZE": 1, "LOCAL_RANK": 0, "LOCAL_WORLD_SIZE": 1}
         rank, size, local_rank, local_size = (int(os.environ.get(name, default)) for name, default in names.items())
         where = pick_device(device, local_rank)
@@ -133,12 +131,12 @@ class World:
 
 # %% ../../nbs/distributed/process_group.ipynb #621c5681
 def workers_may_change() -> bool:
-    "Whether this run may go on with other machines, or another number of workers, than it had."
+    "Return whether the run is elastic: it may resume on other machines, or with another number of workers."
     return bool(os.environ.get("RSCD_ELASTIC"))
 
 # %% ../../nbs/distributed/process_group.ipynb #8865f404
 def _backend(store: dist.Store, world: World) -> str:  # the same on all workers; raises UserError
-    "NCCL if each worker has a GPU of its own; gloo between CPUs, and where workers share a GPU, which NCCL refuses."
+    "Choose NCCL if each worker has its own GPU, and gloo otherwise: NCCL does not support shared GPUs."
     store.set(f"computes-on/{world.rank}", "a shared GPU" if world.shares_gpu else world.device.type)
     on = [store.get(f"computes-on/{rank}").decode() for rank in range(world.size)]
     if "cpu" in on and set(on) != {"cpu"}:
@@ -155,36 +153,36 @@ def _backend(store: dist.Store, world: World) -> str:  # the same on all workers
     return "nccl" if set(on) == {"cuda"} else "gloo"
 
 # %% ../../nbs/distributed/process_group.ipynb #e63d14cc
-_heartbeats: set[threading.Thread] = set()  # that would end this process
+_heartbeats: set[threading.Thread] = set()  # running threads that can terminate this process
 
 
 def split_timeout(
-    timeout: float,  # seconds in which a silent worker is to have ended the run
-) -> tuple[timedelta, float]:  # how long to wait for a message; seconds to find out then who is silent
-    "A share of the time is kept for naming the silent worker, and a share for ending all processes."
+    timeout: float,  # seconds within which an unresponsive worker must end the run
+) -> tuple[timedelta, float]:  # the timeout for a message; seconds to identify the unresponsive worker
+    "Split a timeout, reserving time to identify the unresponsive worker and to shut down."
     naming, ending = min(10, timeout / 4), min(20, timeout / 4)
     return timedelta(seconds=timeout - naming - ending), naming
 
 
 def message_timeout(
-    timeout: float,  # as for `split_timeout`
-    backend: str | None,  # gloo, nccl
+    timeout: float,  # seconds
+    backend: str | None,  # "gloo" or "nccl"
 ) -> timedelta:
-    "The time that a message may take: with gloo a share of the whole, with NCCL all of it, or days beside a heartbeat."
+    "Return a message's timeout: part of `timeout` with gloo; with NCCL all of it, plus a week if a heartbeat runs."
     if backend == "gloo":
         return split_timeout(timeout)[0]
     return timedelta(days=7 if _heartbeats else 0, seconds=timeout)
 
 # %% ../../nbs/distributed/process_group.ipynb #90836862
 class PeerLost(UserError):
-    "The connection to another worker broke. What ended that worker is the cause, this a consequence."
+    "The connection to another worker broke. The root cause is whatever ended that worker."
 
 
 class PeerSilent(UserError):
-    "Another worker has not answered for too long: its node or the network hangs. A new attempt may do better."
+    "Another worker has timed out, because its node or the network hangs. A restart may succeed."
 
 # %% ../../nbs/distributed/process_group.ipynb #052bc233
-_TIMED_OUT = re.compile("time(d|r)?[ -]?out", re.IGNORECASE)  # gloo's, NCCL's and the store's words
+_TIMED_OUT = re.compile("time(d|r)?[ -]?out", re.IGNORECASE)  # in errors of gloo, NCCL and the store
 CLOSED = re.compile(
     "(connection|socket)[^.]* (closed|reset|refused)|broken pipe|remote process exited|ncclRemoteError"
     "|failed to recv|no route to host",
@@ -193,13 +191,13 @@ CLOSED = re.compile(
 
 
 def _silent(store: dist.Store, world: World, seconds: float) -> list[int]:
-    "The ranks that do not say within so many seconds that they, too, have given up waiting."
+    "Wait `seconds`, and return the ranks that have not reported a failed wait of their own."
     time.sleep(seconds)
     return [rank for rank in range(world.size) if not store.check([f"gave-up/{rank}"])]
 
 # %% ../../nbs/distributed/process_group.ipynb #ced50311
 def _why_silent(silent: list[int], wait: timedelta) -> PeerSilent:
-    "The sentence for workers that did not answer; for none, if all of them waited."
+    "Return the error that names the unresponsive ranks. If there are none, it points to the network."
     seconds = f"{wait.total_seconds():.0f} s"
     if not silent:
         return PeerSilent(
@@ -216,7 +214,7 @@ def _why_silent(silent: list[int], wait: timedelta) -> PeerSilent:
 def why_no_message(
     error: RuntimeError, store: dist.Store, world: World, wait: timedelta, naming: float, heartbeat: "Heartbeat"
 ) -> UserError | None:
-    "The sentence for a failed message; None if it failed for a reason that is not another worker's."
+    "Translate a backend's error into a `UserError`. Return None unless it is a timeout or a closed connection."
     timed_out = bool(_TIMED_OUT.search(str(error)))
     if not timed_out and not CLOSED.search(str(error)):
         return None
@@ -228,7 +226,7 @@ def why_no_message(
         if timed_out:
             store.set("timed-out", "")
         else:
-            time.sleep(1)  # who has waited too long hangs up as well
+            time.sleep(1)  # a peer that has timed out also closes its connections
             if store.check(["verdict"]):
                 return PeerSilent(store.get("verdict").decode())
             if not store.check(["timed-out"]):
@@ -246,20 +244,20 @@ def why_no_message(
         return lost
 
 # %% ../../nbs/distributed/process_group.ipynb #b5b6af57
-_points = 0  # that this worker has passed
+_points = 0  # calls of `note_progress`
 
 
 def note_progress() -> None:
-    "Note that this worker has passed a point of the program that all workers pass, in the same order."
+    "Advance this worker's progress counter. All workers must call it at the same points."
     global _points
     _points += 1
 
 # %% ../../nbs/distributed/process_group.ipynb #1e466dcf
 def gather(
-    mine: Any,  # of this worker; it is pickled
+    mine: Any,  # must be picklable
     group: dist.ProcessGroup | None = None,  # None: all workers
 ) -> list[Any]:  # by rank
-    "What each worker has."
+    "All-gather a Python object."
     everyone: list[Any] = [None] * dist.get_world_size(group)
     note_progress()
     dist.all_gather_object(everyone, mine, group=group)
@@ -268,21 +266,21 @@ def gather(
 # %% ../../nbs/distributed/process_group.ipynb #b4f72fba
 @dataclass
 class _Peer:
-    "What is known of a worker; times are those of the thread's own clock."
+    "The last known state of a worker. Times refer to `Heartbeat.clock`."
 
-    points: int = -1  # that it has passed; -1: it has not come yet
-    beats: int = 0  # of its thread
-    in_front: float = 0.0  # when it last moved, or was behind nobody
-    heard: float = 0.0  # when its thread was last heard
+    points: int = -1  # its progress counter; -1 before its first heartbeat
+    beats: int = 0  # heartbeats so far
+    in_front: float = 0.0  # when it last advanced, or was not behind any worker
+    heard: float = 0.0  # the time of its latest heartbeat
 
 # %% ../../nbs/distributed/process_group.ipynb #92b8abb9
 class Heartbeat(threading.Thread):
-    "Tells the other workers how far this one is, and ends the process when one of them has been behind for too long."
+    "Publishes this worker's progress, and terminates the process if any worker has been behind for too long."
 
     def __init__(
         self,
-        world: World,  # this process among the workers
-        store: dist.Store,  # of all workers, by a connection of the thread's own
+        world: World,
+        store: dist.Store,  # shared by all workers; the thread needs its own connection
         timeout: float,  # seconds, see `process_group`
     ):
         super().__init__(name="heartbeat", daemon=True)
@@ -290,9 +288,9 @@ class Heartbeat(threading.Thread):
         self.wait, self.naming = split_timeout(timeout)
         self.interval = min(5.0, timeout / 20)
         self.met = False  # True once there is a process group
-        self.is_only_limit = False  # True if messages may take days
-        self.clock = 0.0  # seconds that this process ran; none pass while it is stopped
-        self._stopped = (0.0, 0.0)  # when it was stopped last, and for how long
+        self.is_only_limit = False  # True if the backend's timeout is effectively disabled
+        self.clock = 0.0  # running time in seconds, excluding suspensions
+        self._stopped = (0.0, 0.0)  # the time and duration of the latest suspension
         self._first = _points
         self._peers = [_Peer() for _ in range(world.size)]
         self._beats = itertools.count(1)
@@ -308,20 +306,20 @@ class Heartbeat(threading.Thread):
         self.stop()
         if kind is None:
             with suppress(RuntimeError):  # the store may have ended with another worker
-                self._tell(2**62)  # nobody waits for who has finished
+                self._tell(2**62)  # a finished worker is never behind
 
     def stop(self) -> None:
-        "End the thread: one that Python finds at its end may bring it down."
+        "Stop the thread. One that still runs at interpreter shutdown can crash the process."
         self._over.set()
         if self.is_alive() and self is not threading.current_thread():
             self.join(2 * self.interval)
 
     def progress(self) -> int:
-        "Points that this worker has passed."
+        "Return this worker's progress counter."
         return _points - self._first
 
     def run(self) -> None:
-        "Beat until the process group is left."
+        "Send heartbeats until the thread is stopped."
         try:
             while not self._over.is_set():
                 self._tell(self.progress())
@@ -334,13 +332,13 @@ class Heartbeat(threading.Thread):
                 self.clock += min(passed, 2 * self.interval)
                 if passed > 2 * self.interval:
                     self._stopped = self.clock, passed
-        except RuntimeError:  # the store ends with its launcher, and so do the workers, unless that is on another node
+        except RuntimeError:  # the store's launcher has exited, which does not end workers on other nodes
             if self.is_only_limit and not self._over.wait(self.wait.total_seconds()):
                 self._end(self._sentence([]))
 
     @property
     def pause(self) -> float:  # seconds
-        "How long this process was stopped, if that was so lately that a message may be missing for it."
+        "The duration of the latest suspension, or 0 if it is too long ago to have caused a timeout."
         when, seconds = self._stopped
         return seconds if self.clock - when < self.wait.total_seconds() else 0.0
 
@@ -348,7 +346,7 @@ class Heartbeat(threading.Thread):
         self.store.set(f"beat/{self.world.rank}", f"{points} {next(self._beats)}")
 
     def _listen(self) -> None:
-        "Bring up to date what is known of the workers."
+        "Read the workers' heartbeats from the store."
         keys = [f"beat/{rank}" for rank in range(self.world.size)]
         here = keys if self.store.check(keys) else [key for key in keys if self.store.check([key])]
         told = dict(zip(here, self.store.multi_get(here)))
@@ -362,7 +360,7 @@ class Heartbeat(threading.Thread):
             peer.points, peer.beats = points, beats
 
     def _verdict(self) -> str:  # empty if all is well
-        "What ends the run: the first worker that finds something says it for all."
+        "Return the reason for ending the run. All workers adopt the first one that is reported."
         if not self.store.check(["verdict"]):
             limit = self.wait.total_seconds()
             late = [rank for rank, peer in enumerate(self._peers) if self.clock - peer.in_front > limit]
@@ -382,7 +380,7 @@ class Heartbeat(threading.Thread):
         return str(_why_silent(silent, self.wait))
 
     def _end(self, said: str) -> None:
-        "Say what ends the run, and end this process unless it does so by itself."
+        "Report the error, and terminate the process unless it exits by itself in time."
         logger.error(said)
         get_error_handler().record_exception(PeerSilent(said))  # for torchrun
         if stop := os.environ.get("RSCD_STOP_FILE"):  # for the launcher of a run, which looks beside this file
@@ -394,14 +392,14 @@ class Heartbeat(threading.Thread):
 
 # %% ../../nbs/distributed/process_group.ipynb #c8a3a231
 class Lookout(Heartbeat):
-    "Names a worker that has been behind for too long, and leaves the process alone."
+    "Logs which worker has been behind for too long, without terminating the process."
 
     def __init__(
         self,
-        world: World,  # this process among the workers
-        store: dist.Store,  # of all workers
-        timeout: float,  # seconds after which NCCL gives up a message
-        progress: Callable[[], int],  # a number that grows alike on all workers
+        world: World,
+        store: dist.Store,  # shared by all workers
+        timeout: float,  # NCCL's timeout, in seconds
+        progress: Callable[[], int],  # returns a counter that advances equally on all workers
     ):
         super().__init__(world, store, timeout)
         self.met, self._progress = True, progress
@@ -433,17 +431,17 @@ _groups = itertools.count()
 
 
 def _connect(name: str, timeout: timedelta) -> dist.Store:
-    "A connection to the store of torchrun."
+    "Open a new connection to torchrun's store."
     return dist.PrefixStore(name, next(dist.rendezvous("env://", timeout=timeout))[0])
 
 
 @contextmanager
 def process_group(
-    world: World,  # this process among the workers
-    timeout: float = 600,  # seconds; a worker silent for so long ends the run
+    world: World,
+    timeout: float = 600,  # seconds until an unresponsive worker ends the run
 ) -> Generator[World]:
-    "Membership in the process group. A UserError names a silent worker; one that ends raises PeerLost in the others."
-    os.environ.setdefault("NCCL_LAUNCH_ORDER_IMPLICIT", "1")  # or communicators that are in use at once may lock up
+    "Initialize the default process group. Raises `PeerSilent` if a worker hangs, and `PeerLost` if one exits."
+    os.environ.setdefault("NCCL_LAUNCH_ORDER_IMPLICIT", "1")  # concurrent communicators may deadlock otherwise
     keep_freed_memory(world.device.type)
     set_device(world.device)
     attempt = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")
@@ -462,12 +460,12 @@ def process_group(
             if heartbeat:
                 heartbeat.met, heartbeat.is_only_limit = True, limit.total_seconds() > timeout
             yield world
-        except RuntimeError as e:  # leaving in good order would wait for peers that wait for us; our end will end them
+        except RuntimeError as e:  # a clean shutdown would deadlock with peers that wait for this rank
             if heartbeat and (why := why_no_message(e, store, world, wait, naming, heartbeat)):
                 raise why from e
             raise
         finally:
-            if world.size == 1 and dist.is_initialized():  # nobody waits for it, and the process may train again
+            if world.size == 1 and dist.is_initialized():  # there are no peers, and the process may train again
                 keep_group(dist.group.WORLD)
                 dist.destroy_process_group()
     if world.size > 1:
@@ -476,7 +474,7 @@ def process_group(
 # %% ../../nbs/distributed/process_group.ipynb #6d1cae3a
 @contextmanager
 def raise_on_all_ranks() -> Generator[None]:
-    "Entered and left by all workers together: a UserError that one raises in the block is raised by all."
+    "Raise a `UserError` on all ranks if any rank raises one in the block. All ranks must enter."
     error = None
     try:
         yield
@@ -490,4 +488,4 @@ def raise_on_all_ranks() -> Generator[None]:
         raise UserError(said) from error
 
 # %% ../../nbs/distributed/process_group.ipynb #652ece5c
-agreed, patience = raise_on_all_ranks, split_timeout  # their earlier names
+agreed, patience = raise_on_all_ranks, split_timeout  # released names

@@ -43,9 +43,9 @@ _CHUNK = 2**22  # elements
 
 def checksum(
     tensors: Iterable[Tensor],  # dense, of any dtype and memory format
-    sample: int | None = None,  # about so many elements of each are read; None: all
+    sample: int | None = None,  # approximate number of elements read per tensor; None: all
 ) -> int:
-    "CRC-32 of the tensors' bits."
+    "Return the CRC-32 of the tensors' bytes."
     crc = 0
     for tensor in tensors:
         flat = tensor.detach().reshape(-1)
@@ -57,10 +57,10 @@ def checksum(
 
 # %% ../../nbs/distributed/replicas.ipynb #2ba66269
 def differing(
-    tensors: Sequence[Tensor],  # as many on all ranks
-    group: dist.ProcessGroup | None,  # whose ranks all call it
+    tensors: Sequence[Tensor],  # the same number on all ranks
+    group: dist.ProcessGroup | None,
 ) -> list[bool]:
-    "For each tensor, whether its bits differ between ranks."
+    "Return for each tensor whether its checksum differs between ranks. All ranks of the group must call it."
     if not tensors or dist.get_world_size(group) == 1:
         return [False] * len(tensors)
     mine = torch.tensor([checksum([tensor]) for tensor in tensors], device=tensors[0].device)
@@ -69,7 +69,7 @@ def differing(
 
 # %% ../../nbs/distributed/replicas.ipynb #89630642
 def skip_equal_tensors() -> AbstractContextManager:
-    "Meanwhile, a new DistributedDataParallel broadcasts only the tensors that differ between ranks."
+    "Return a context in which DDP's constructor broadcasts only the tensors that differ between ranks."
 
     def sync_differing(sync: Callable, module: nn.Module, process_group: dist.ProcessGroup, **given: Any) -> None:
         ignored = set(given.pop("params_and_buffers_to_ignore"))

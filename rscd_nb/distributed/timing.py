@@ -44,7 +44,7 @@ class StepMeter:
         self.steps += 1
 
     def read(self, wait: bool = False) -> tuple[list[float], list[float]]:
-        "Seconds of computing and of waiting, for each whole step that the device has finished; with `wait`, all."
+        "Return compute and waiting seconds for each step that the device has finished. `wait` blocks for the rest."
         computing, waiting = [0.0], [0.0]
         for ended, (start, end) in zip(self._marks, pairwise([0.0, *self._timer.times(wait)])):
             (waiting if ended == "waiting" else computing)[-1] += end - start
@@ -54,22 +54,22 @@ class StepMeter:
         return computing[1:-1], waiting[1:-1]
 
 # %% ../../nbs/distributed/timing.ipynb #0a292191
-_WINDOW, _PATIENCE = 16, 10.0  # least steps of a window; seconds of consecutive windows that must wait
+_WINDOW, _PATIENCE = 16, 10.0  # minimum steps per window; seconds of consecutive slow windows before the warning
 
 
 class WaitAdvisor:
-    "Recommends the automatic schedule to a training that waits for its link."
+    "Recommends `sync_every='auto'` if training spends much of its time waiting for messages."
 
     def __init__(self, device: torch.device, rank: int, workers: int) -> None:
         is_watching = rank == 0 and int(os.environ.get("LOCAL_WORLD_SIZE", workers)) < workers
         self._device, self._meter, self._seconds = device, StepMeter(device) if is_watching else None, 0.0
 
     def waiting(self) -> AbstractContextManager:
-        "A context whose time counts as waiting."
+        "Return a context whose duration counts as waiting."
         return self._meter.waiting() if self._meter else nullcontext()
 
     def end_step(self, sync_every: int = 1) -> None:
-        "Count a step, and judge the window that it completes."
+        "Count a step. At the end of a window, warn if training has been waiting too much."
         if self._meter is None:
             return
         self._meter.end_step()
@@ -90,13 +90,13 @@ class WaitAdvisor:
 
 # %% ../../nbs/distributed/timing.ipynb #a8400d16
 class TimedTransfer:
-    "Takes the place of an exchange's handles, and records when they complete."
+    "Wraps the work handles of an exchange, and records when they complete."
 
     def __init__(
         self,
-        works: list[Any],  # of an exchange that has just started
-        device: torch.device,  # of its messages
-        stream: SideStream | None,  # with NCCL, whose handles may be waited for twice
+        works: list[Any],  # handles of an exchange that has just started
+        device: torch.device,
+        stream: SideStream | None,  # for NCCL, whose handles may be waited for twice; None: wait in a thread
     ) -> None:
         self._works = works
         self.timer = StepTimer()  # marks the start and the end
@@ -123,7 +123,7 @@ class TimedTransfer:
         self.timer.mark()
 
     def wait(self) -> None:
-        "Wait as for the handles, and raise their error."
+        "Wait for the transfer, and raise its error if it failed."
         if self._thread:
             self._thread.join()
         if self._error:

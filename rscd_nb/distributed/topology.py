@@ -22,58 +22,45 @@ if TYPE_CHECKING:
 # %% ../../nbs/distributed/topology.ipynb #f313b8fb
 @dataclass(frozen=True)
 class Topology:
-    "A periodic sequence of meetings."
+    "A periodic sequence of rounds, each of which partitions the ranks into groups that average their weights."
 
-    name: str  # what it is called
-    world_size: int  # workers
+    name: str
+    world_size: int
     rounds: tuple[tuple[tuple[int, ...], ...], ...]  # rounds[t % len(rounds)] divides the ranks into groups
 
-    def groups(
-        self,
-        step: int,  # from 0
-    ) -> tuple[tuple[int, ...], ...]:
-        "The groups that meet at a step; together they hold every rank once."
+    def groups(self, step: int) -> tuple[tuple[int, ...], ...]:
+        "Return the groups of a step, counted from 0. They contain every rank exactly once."
         return self.rounds[step % len(self.rounds)]
 
-    def peers(
-        self,
-        rank: int,  # of the worker
-        step: int,  # from 0
-    ) -> tuple[int, ...]:
-        "Ranks that a worker averages with at a step, itself included."
+    def peers(self, rank: int, step: int) -> tuple[int, ...]:
+        "Return the ranks that `rank` averages with at a step, including itself."
         return next(group for group in self.groups(step) if rank in group)
 
-    def groups_of(
-        self,
-        rank: int,  # of the worker
-    ) -> list[tuple[int, ...]]:  # in order, each once
-        "Groups of two or more that a worker is ever in."
+    def groups_of(self, rank: int) -> list[tuple[int, ...]]:  # sorted, without duplicates
+        "Return all groups of two or more that contain `rank`."
         return sorted({g for t in range(len(self.rounds)) if len(g := self.peers(rank, t)) > 1})
 
-    def mixing_matrix(
-        self,
-        step: int,  # from 0
-    ) -> np.ndarray:  # (world_size, world_size), rows and columns sum to 1
-        "Weight with which worker i takes up worker j's model at a step."
+    def mixing_matrix(self, step: int) -> np.ndarray:  # (world_size, world_size), rows and columns sum to 1
+        "Return the mixing matrix of a step: entry (i, j) is the weight of rank j's model in rank i's average."
         matrix = np.zeros((self.world_size, self.world_size))
         for group in self.groups(step):
             matrix[np.ix_(group, group)] = 1 / len(group)
         return matrix
 
     def period_matrix(self) -> np.ndarray:  # (world_size, world_size)
-        "Product of the mixing matrices of a whole period."
+        "Return the product of the mixing matrices over one period."
         product = np.eye(self.world_size)
         for t in range(len(self.rounds)):
             product = self.mixing_matrix(t) @ product
         return product
 
     def spectral_gap(self) -> float:  # in [0, 1]; 1: consensus is reached exactly
-        "1 - (second-largest singular value of the period)^(1/period)."
+        "Return the spectral gap per round: 1 - (second-largest singular value of `period_matrix()`)^(1/period)."
         deviation = self.period_matrix() - 1 / self.world_size
         return float(1 - np.linalg.norm(deviation, 2).clip(0, 1) ** (1 / len(self.rounds)))
 
 # %% ../../nbs/distributed/topology.ipynb #ef187f28
-_Rounds = list[list[tuple[int, ...]]]  # of each round the groups of ranks
+_Rounds = list[list[tuple[int, ...]]]  # the groups of ranks in each round
 
 
 def _bit_pairs(n: int, bit: int) -> list[tuple[int, int]]:
@@ -86,7 +73,7 @@ def _complete(n: int, per_node: int) -> _Rounds:
 
 
 def _matching(n: int, order: np.ndarray) -> list[tuple[int, ...]]:
-    "Neighbours in the given order are paired; the last of an odd number stays alone."
+    "Pair consecutive ranks of `order`. If `n` is odd, the last one has no peer."
     return [tuple(sorted(int(i) for i in order[k : k + 2])) for k in range(0, n, 2)]
 
 
@@ -95,7 +82,7 @@ def _ring(n: int, per_node: int) -> _Rounds:
 
 
 def _exp(n: int, largest: int, name: str) -> _Rounds:
-    "Groups of at most `largest` ranks, a power of two, that differ in some bits; other bits in each round."
+    "Rounds in which groups of at most `largest` ranks, a power of two, differ only in that round's bits."
     if n & (n - 1):
         below = 2 ** (n.bit_length() - 1)
         raise UserError(
@@ -109,7 +96,7 @@ def _exp(n: int, largest: int, name: str) -> _Rounds:
 
 
 def _by_digit(n: int, sizes: list[int]) -> _Rounds:
-    "A round for each digit of a rank, in the mixed radix `sizes`: groups of ranks that differ in it alone."
+    "One round per digit of the rank in the mixed radix `sizes`. A group's ranks differ only in that digit."
     rounds, stride = [], 1
     for size in sizes:
         rounds.append([tuple(range(i, i + size * stride, stride)) for i in range(n) if i // stride % size == 0])
@@ -177,7 +164,7 @@ TOPOLOGIES = {
 
 # %% ../../nbs/distributed/topology.ipynb #155474d5
 def _own_rounds(name: str, function: Callable, n: int, per_node: int) -> _Rounds:
-    "The rounds that a user's function returns."
+    "Call a custom topology function, and validate its rounds."
     call = f"{name.rpartition(':')[2]}({n}, {per_node})"
 
     def draw() -> _Rounds:
@@ -205,10 +192,10 @@ def _own_rounds(name: str, function: Callable, n: int, per_node: int) -> _Rounds
 # %% ../../nbs/distributed/topology.ipynb #470163b7
 def make_topology(
     name: str | Callable,  # one of TOPOLOGIES, FILE.py:FUNCTION, or such a function
-    world_size: int,  # workers
+    world_size: int,
     workers_per_node: int | None = None,  # None: all on one node
 ) -> Topology:  # raises UserError for an impossible size
-    "The meetings of `world_size` workers. A single worker meets nobody, whatever the name."
+    "Build a topology for `world_size` workers. A single worker has no peers in any topology."
     if isinstance(name, str):
         function, is_custom = find("topology", name, TOPOLOGIES), is_own(name)
     else:
@@ -226,10 +213,10 @@ def make_topology(
 
 # %% ../../nbs/distributed/topology.ipynb #f353f0c2
 def draw_rounds(
-    topology: Topology,  # what to draw
-    axes: Sequence["Axes"] | np.ndarray | None = None,  # one matplotlib axes per round; None: a new row
+    topology: Topology,
+    axes: Sequence["Axes"] | np.ndarray | None = None,  # one per round; None: a new figure
 ) -> Sequence["Axes"] | np.ndarray:
-    "Draw the meetings of one period; returns the axes."
+    "Draw the groups of each round, and return the axes."
     import matplotlib.pyplot as plt
 
     n, rounds = topology.world_size, topology.rounds
@@ -243,7 +230,7 @@ def draw_rounds(
                 for j in group:
                     if i < j:
                         ax.plot(x[[i, j]], y[[i, j]], color=plt.cm.tab10(k % 10), lw=1.5, zorder=1)
-        area = min(170, 1200 / n)  # of many workers small, so that edges can be seen between them
+        area = min(170, 1200 / n)  # smaller with many workers, to keep the edges visible
         ax.scatter(x, y, s=area, color="white", edgecolors="0.3", zorder=2)
         for i in range(n):
             ax.text(x[i], y[i], str(i), ha="center", va="center", fontsize=8 if n <= 8 else 6, zorder=3, color="black")
@@ -254,13 +241,13 @@ def draw_rounds(
 
 # %% ../../nbs/distributed/topology.ipynb #7d91c922
 def mix_only(
-    topology: Topology,  # who meets whom
-    steps: int,  # to take
-    noise: float = 0.0,  # standard deviation of what each worker adds between two steps; 1 is the spread at the start
-    dim: int = 64,  # numbers in an opinion; more only make the curve smoother
-    seed: int = 0,  # of the first opinions, and of the noise
+    topology: Topology,
+    steps: int,
+    noise: float = 0.0,  # standard deviation of the noise added in each step, relative to the initial spread
+    dim: int = 64,  # length of each worker's vector; a larger one gives a smoother curve
+    seed: int = 0,  # for the initial vectors and the noise
 ) -> np.ndarray:  # (steps + 1,), root mean squared distance to the mean, 1 at step 0
-    "Distance between workers that do nothing but mix."
+    "Simulate gossip on random vectors without training, and return the consensus distance at each step."
     rng = np.random.default_rng(seed)
     x = rng.normal(size=(topology.world_size, dim)).astype(np.float32)
     x /= np.linalg.norm(x - x.mean(0)) / np.sqrt(x.size)

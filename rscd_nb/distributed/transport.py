@@ -26,15 +26,15 @@ from .topology import Topology
 # %% ../../nbs/distributed/transport.ipynb #62df5626
 @dataclass
 class Pending:
-    "An exchange that has been started."
+    "An exchange in flight."
 
-    group: tuple[int, ...]  # ranks of its members
-    messages: list[Tensor]  # of the members, in the order of their ranks; of a sum: the own message, and the sum
-    works: list = field(default_factory=list)  # handles to be waited for
+    group: tuple[int, ...]  # the members' ranks
+    messages: list[Tensor]  # one per member, in rank order; for a sum: this rank's message, and the sum
+    works: list = field(default_factory=list)  # asynchronous work handles
     bytes: int = 0  # sent by this worker
 
     def wait(self) -> None:
-        "Wait until all messages have arrived (with NCCL: have the GPU wait); more than once does no harm."
+        "Wait until all messages have arrived. With NCCL, only the GPU waits. Repeated calls have no effect."
         works, self.works = self.works, []
         with record_function("step/waiting"):
             for work in works:
@@ -42,10 +42,10 @@ class Pending:
 
 # %% ../../nbs/distributed/transport.ipynb #5cc25429
 def backend_for(
-    device: torch.device,  # of the tensors
+    device: torch.device,
     group: dist.ProcessGroup | None = None,  # None: all workers
-) -> str | None:  # gloo, nccl; None: it has none
-    "The library that moves a device's tensors within a process group."
+) -> str | None:  # "gloo" or "nccl"; None if the group has no backend for the device
+    "Return the backend that a process group uses for a device's tensors."
     backends = dict(pair.split(":") for pair in dist.get_backend_config(group).split(","))
     name = backends.get(device.type)
     return "nccl" if name and name.startswith("nccl") else name  # torch has variants, such as nccl2
@@ -53,27 +53,27 @@ def backend_for(
 # %% ../../nbs/distributed/transport.ipynb #d73d9f77
 @dataclass
 class _Staged:
-    "A tensor on its way to a GPU through main memory."
+    "A transfer to a GPU that is staged in host memory."
 
-    works: list  # handles of the transfer
-    arrived: Tensor  # in main memory
+    works: list
+    arrived: Tensor  # in host memory
     tensor: Tensor  # on the GPU
 
     def wait(self) -> None:
-        "Have it on the GPU."
+        "Wait for the transfer, then copy the tensor to the GPU."
         for work in self.works:
             work.wait()
         self.tensor.copy_(self.arrived, non_blocking=True)
 
 # %% ../../nbs/distributed/transport.ipynb #74ea3ebf
 def swap(
-    mine: Tensor,  # sent; unchanged until the handles have been waited for
-    theirs: Tensor,  # of the same size, overwritten
-    peer: int,  # its rank among all processes
+    mine: Tensor,  # must not be modified until the transfer has completed
+    theirs: Tensor,  # the receive buffer, of the same size
+    peer: int,  # the peer's global rank
     group: dist.ProcessGroup | None = None,  # None: all workers
-    tag: int = 0,  # tells the exchanges of a process group apart; not with NCCL, which keeps them in order
-) -> list:  # handles, to be waited for once each
-    "Start to exchange tensors with a peer."
+    tag: int = 0,  # distinguishes concurrent exchanges; NCCL ignores it and matches them by order
+) -> list:  # work handles; wait for each exactly once
+    "Start an asynchronous exchange of tensors with a peer."
     backend = backend_for(mine.device, group)
     staged = is_gpu(mine.device) and backend == "gloo"
     out, arrived = (pinned_like(t) if staged else t for t in (mine, theirs))
@@ -90,9 +90,9 @@ def _share(
     group: tuple[int, ...],
     process_group: dist.ProcessGroup | None,
     summed: bool,
-    room: list[Tensor],  # for the sum, or for the message of each member
+    room: list[Tensor],  # receive buffers: one for the sum, or one per member
 ) -> Pending:
-    "Start to sum or gather the messages of a group of three or more."
+    "Start an all-reduce or an all-gather in a group of three or more."
     n, m = message.numel(), len(group)
     if summed:
         messages = [message, room[0].copy_(message)]
@@ -104,16 +104,16 @@ def _share(
 
 # %% ../../nbs/distributed/transport.ipynb #7b408111
 class Exchange:
-    "Transport within the groups of a topology. All workers make it together, for process groups are made by all."
+    "Exchanges messages within the groups of a topology. All workers must create it: it creates process groups."
 
     def __init__(
         self,
-        topology: Topology,  # has the groups
-        world: World,  # this process among the workers
+        topology: Topology,
+        world: World,
         timeout: float,  # seconds, see `process_group`
         channels: int = 1,  # exchanges that may be pending at the same time
-        process_group: dist.ProcessGroup | None = None,  # the workers, if not all processes, or if others talk in it
-        ranks: list[int] | None = None,  # among all processes, if only these talk; `world` is then a place in this list
+        process_group: dist.ProcessGroup | None = None,  # for a subset of the ranks, or if the script uses it too
+        ranks: list[int] | None = None,  # global ranks that communicate; `world.rank` then indexes this list
     ):
         theirs = gather(topology.rounds, process_group)
         if odd := [rank for rank, rounds in enumerate(theirs) if rounds != theirs[0]]:
@@ -124,15 +124,15 @@ class Exchange:
         backend = backend_for(world.device, process_group)
         wait = message_timeout(timeout, backend)
         self.rank, self._all = world.rank, process_group
-        self._ranks = ranks or dist.get_process_group_ranks(process_group or dist.group.WORLD)  # among all processes
+        self._ranks = ranks or dist.get_process_group_ranks(process_group or dist.group.WORLD)  # global ranks
 
         everyone = tuple(range(world.size))
-        makes_groups = bool(ranks) or world.size == dist.get_world_size()  # all processes do that together
+        makes_groups = bool(ranks) or world.size == dist.get_world_size()  # `new_group` requires all processes
 
         def new_group(members: tuple[int, ...]) -> dist.ProcessGroup | None:
             if not makes_groups:
                 return process_group
-            # Who is no member gets a placeholder, and never talks in it.
+            # Ranks outside the group get a placeholder, which they never use.
             return cast(dist.ProcessGroup, dist.new_group([self._ranks[i] for i in members], timeout=wait))
 
         larger = sorted({g for groups in topology.rounds for g in groups if len(g) > 2})
@@ -146,20 +146,20 @@ class Exchange:
         self._channels = [process_group] * channels
         if backend == "gloo" and world.size > 1:
             self._channels = [new_group(everyone) for _ in range(channels)]
-        elif not all_talk and world.size > 1:  # apart from a script's collectives, and with a timeout of its own
+        elif not all_talk and world.size > 1:  # separate from the script's collectives, with its own timeout
             self._channels = [new_group(everyone)] * channels
-            if dist.get_rank() in self._ranks:  # connects all members: a pair alone must not be the first to use it
+            if dist.get_rank() in self._ranks:  # a communicator's first use must involve all members
                 dist.all_reduce(torch.zeros(1, device=world.device), group=self._channels[0])
-        self._received: dict[int, list[Tensor]] = {}  # by channel: new memory costs more time than old
+        self._received: dict[int, list[Tensor]] = {}  # receive buffers by channel, reused to avoid allocations
 
     def start(
         self,
-        message: Tensor,  # (n,), the same n on all members; unchanged until the exchange has been waited for
-        group: tuple[int, ...],  # the members' ranks in order, this worker's among them; two or more
-        channel: int = 0,  # one that has nothing pending
-        summed: bool = False,  # True if the sum of the messages will do
-    ) -> Pending:  # what arrives from a peer lies in memory that the channel's next exchange uses again
-        "Start a message to the other members of a group."
+        message: Tensor,  # (n,), the same n on all members; must not be modified until `wait` returns
+        group: tuple[int, ...],  # two or more ranks in ascending order, including this one
+        channel: int = 0,  # must have no pending exchange
+        summed: bool = False,  # whether only the sum of the messages is needed
+    ) -> Pending:  # the channel's next exchange reuses the receive buffers
+        "Start exchanging a message with the other members of a group."
         room = self._room(message, channel, len(group) if len(group) > 2 and not summed else 1)
         if len(group) > 2:
             return _share(message, group, self._groups[group], summed, room)
@@ -168,24 +168,20 @@ class Exchange:
         messages = [message, theirs] if me == 0 else [theirs, message]
         return Pending(group, messages, works, message.numel() * message.element_size())
 
-    def enqueue(
-        self,
-        message: Tensor,  # as for `start`
-        group: tuple[int, ...],  # likewise
-    ) -> Pending:
-        "As `start`, behind any number of pending exchanges: what arrives has memory of its own."
+    def enqueue(self, message: Tensor, group: tuple[int, ...]) -> Pending:
+        "Like `start`, but with new receive buffers, so that any number of exchanges may be pending."
         pending = self.start(message, group)
         del self._received[0]
         return pending
 
     def _room(self, like: Tensor, channel: int, number: int) -> list[Tensor]:
-        "Memory for so many messages: that of the channel's earlier exchanges, where it fits."
+        "Return `number` receive buffers, reusing the channel's if their shape and dtype match."
         room = [t for t in self._received.get(channel, []) if (t.shape, t.dtype) == (like.shape, like.dtype)]
         self._received[channel] = room + [torch.empty_like(like) for _ in range(number - len(room))]
         return self._received[channel][:number]
 
     def close(self) -> None:
-        "Hang up, when all workers have come here: nobody hangs up on a peer that still listens."
+        "Wait for all workers, then destroy the process groups that this object created."
         dist.barrier(self._all)
         for group in dict.fromkeys((*self._channels, *self._groups.values())):
             if group not in (None, dist.group.WORLD, self._all):
@@ -194,7 +190,7 @@ class Exchange:
 # %% ../../nbs/distributed/transport.ipynb #ba63f6df
 @dataclass
 class _PendingSum(Pending):
-    "A sum in the making; each member takes a copy of it when all have added their message."
+    "A simulated all-reduce. `wait` copies the sum, once all members have added their message."
 
     total: list[Tensor] = field(default_factory=list)
 
@@ -204,14 +200,11 @@ class _PendingSum(Pending):
 
 # %% ../../nbs/distributed/transport.ipynb #da50b75a
 class MemoryExchange:
-    "As `Exchange`, between virtual workers. Every member starts an exchange before any waits for it."
+    "An `Exchange` between simulated workers. All members must start an exchange before any waits for it."
 
-    def __init__(
-        self,
-        world: World,  # this simulated worker among the others
-    ):
-        self.rank, self._mailbox = world.rank, cast(dict, world.mailbox)  # a simulated worker has one
-        self._copies: dict[int, list] = {}  # by channel: of the two latest messages, the older first
+    def __init__(self, world: World):
+        self.rank, self._mailbox = world.rank, cast(dict, world.mailbox)
+        self._copies: dict[int, list] = {}  # by channel: copies of the last two messages, oldest first
 
     def _copy(self, message: Tensor, channel: int) -> Tensor:
         old, new = self._copies.get(channel, (None, None))
@@ -221,7 +214,7 @@ class MemoryExchange:
         return copy
 
     def _join(self, key: tuple, empty: list) -> list:
-        "The exchange that its members call by the same key, (channel, group): what they have brought so far."
+        "Register a member of the exchange `key`, a (channel, group), and return the list that its members share."
         box, missing = self._mailbox.get(key, (empty, len(key[1])))
         self._mailbox[key] = box, missing - 1
         if missing == 1:
@@ -231,11 +224,11 @@ class MemoryExchange:
     def start(
         self,
         message: Tensor,  # (n,), the same n on all members; copied
-        group: tuple[int, ...],  # the members' ranks in order, this worker's among them
-        channel: int = 0,  # one that has nothing pending
-        summed: bool = False,  # True if the sum of the messages will do
+        group: tuple[int, ...],  # ranks in ascending order, including this one
+        channel: int = 0,  # must have no pending exchange
+        summed: bool = False,  # whether only the sum of the messages is needed
     ) -> Pending:
-        "Start a message to the other members of a group."
+        "Start exchanging a message with the other members of a group."
         m, size = len(group), message.numel() * message.element_size()
         if summed and m > 2:
             total = self._join((channel, group), [])
@@ -245,32 +238,28 @@ class MemoryExchange:
         messages[group.index(self.rank)] = self._copy(message, channel)
         return Pending(group, messages, [], size * (m - 1))
 
-    def enqueue(
-        self,
-        message: Tensor,  # as for `start`
-        group: tuple[int, ...],  # likewise
-    ) -> Pending:
-        "As `start`, behind any number of pending exchanges."
+    def enqueue(self, message: Tensor, group: tuple[int, ...]) -> Pending:
+        "Like `start`, but any number of exchanges may be pending."
         pending = self.start(message, group)
         del self._copies[0]
         return pending
 
     def close(self) -> None:
-        "Nothing is open."
+        "Do nothing: there are no process groups to destroy."
 
 # %% ../../nbs/distributed/transport.ipynb #4263b4f9
 def open_exchange(
-    topology: Topology,  # has the groups
-    world: World,  # this worker among the others
+    topology: Topology,
+    world: World,
     timeout: float,  # seconds, see `process_group`
     channels: int = 1,  # exchanges that may be pending at the same time
 ) -> Exchange | MemoryExchange:
-    "Transport between real workers, or between virtual ones."
+    "Return an `Exchange`, or a `MemoryExchange` for a simulated worker."
     return Exchange(topology, world, timeout, channels) if world.mailbox is None else MemoryExchange(world)
 
 # %% ../../nbs/distributed/transport.ipynb #232bf767
 def count_workers(places: list[tuple[str, int | None]]) -> tuple[int, ...]:  # raises UserError
-    "Workers of each machine, from the name of the machine and the local rank of every worker."
+    "Return the number of workers on each machine, given each worker's host name and local rank."
     sizes: list[int] = []
     known, last = set[str](), ""
     for k, (name, local_rank) in enumerate(places):
@@ -286,41 +275,38 @@ def count_workers(places: list[tuple[str, int | None]]) -> tuple[int, ...]:  # r
     return tuple(sizes)
 
 
-def equal_machines(
-    workers: int,  # in all
-    each: int,  # on a machine
-) -> tuple[int, ...]:  # raises UserError
-    "Workers of each machine, if all have as many."
+def equal_machines(workers: int, each: int) -> tuple[int, ...]:  # raises UserError
+    "Return the number of workers on each machine, if every machine has `each`."
     if workers % each:
         raise UserError(f"{workers} workers do not divide into machines of {each}; change workers_per_node.")
     return (each,) * (workers // each)
 
 
 def count_machines(
-    cfg: Any,  # a run's `TrainConfig`, which may have workers_per_node
-    workers: int,  # in all
-) -> int | None:  # raises UserError; None: only the workers can tell, when they have met
-    "Number of machines, as far as one worker, or its launcher, knows it."
+    cfg: Any,  # a `TrainConfig`
+    workers: int,
+) -> int | None:  # raises UserError; None if unknown until the workers have connected
+    "Return the number of machines, from the configuration or the environment."
     if each := cfg.workers_per_node:
         return len(equal_machines(workers, each))
     if cfg.simulate:
         raise UserError(
             "train.between machines needs the number of workers on each; simulate 4 machines of 4: --simulate 4x4."
         )
-    return int(os.environ.get("GROUP_WORLD_SIZE", 0)) or None  # as torchrun says
+    return int(os.environ.get("GROUP_WORLD_SIZE", 0)) or None  # set by torchrun
 
 
 def whereabouts() -> tuple[str, int | None]:
-    "The name of this machine, and this worker's number on it, if torchrun has told it."
+    "Return the host name, and the local rank if torchrun has set it."
     return platform.node(), int(os.environ["LOCAL_RANK"]) if "LOCAL_RANK" in os.environ else None
 
 # %% ../../nbs/distributed/transport.ipynb #79504762
 def _mixing_weight(
-    images: Sequence[int],  # of each machine in a step; or its workers, if all have as many
-    group: tuple[int, ...],  # machines that meet
-    me: int,  # one of them
-) -> float:  # times the way to the plain mean
-    "How far a machine goes when it mixes."
+    images: Sequence[int],  # batch size of each machine, or any proportional numbers
+    group: tuple[int, ...],  # machine indices
+    me: int,  # this machine's index
+) -> float:
+    "Return the factor on a machine's move to the plain mean that weights a pair by batch size."
     counts = [images[machine] for machine in group]
     if len(set(counts)) == 1 or len(group) > 2:
         return 1.0
@@ -329,9 +315,9 @@ def _mixing_weight(
 
 def check_unlike(
     sizes: tuple[int, ...],  # workers of each machine
-    topology: Topology,  # of the machines
+    topology: Topology,  # over machines
 ) -> None:  # raises UserError
-    "Refuse groups in which unlike machines cannot be weighed."
+    "Raise `UserError` if a group of three or more contains machines of different sizes."
     larger = [group for groups in topology.rounds for group in groups if len(group) > 2]
     if any(len({sizes[machine] for machine in group}) > 1 for group in larger):
         raise UserError(
@@ -341,34 +327,34 @@ def check_unlike(
 
 # %% ../../nbs/distributed/transport.ipynb #23fb5870
 class Machine:
-    "The machine of this worker. All processes make it together."
+    "This worker's machine and its process group. All processes must create it."
 
     def __init__(
         self,
         sizes: tuple[int, ...],  # workers of each machine
-        rank: int,  # of this worker
-        device: torch.device,  # where it computes
+        rank: int,  # the global rank
+        device: torch.device,
         timeout: float,  # seconds, see `process_group`
     ) -> None:
         self.sizes, self.device, self.timeout = sizes, device, timeout
-        self.images: Sequence[int] = sizes  # of each machine in a step, or in the same ratio
-        self.firsts = [end - size for end, size in zip(accumulate(sizes), sizes)]  # ranks that talk for a machine
-        self.model_rank = max(k for k, first in enumerate(self.firsts) if first <= rank)  # among the machines
+        self.images: Sequence[int] = sizes  # batch size of each machine, or proportional to it
+        self.firsts = [end - size for end, size in zip(accumulate(sizes), sizes)]  # each machine's first rank
+        self.model_rank = max(k for k, first in enumerate(self.firsts) if first <= rank)  # this machine's index
         self.first = self.firsts[self.model_rank]
         self.is_first = rank == self.first
         wait = message_timeout(timeout, backend_for(device) or "gloo")
-        self.group: dist.ProcessGroup | None = None  # of its workers; None: this one is alone
+        self.group: dist.ProcessGroup | None = None  # None if the machine has one worker
         for first, size in zip(self.firsts, sizes):
             group = dist.new_group(list(range(first, first + size)), timeout=wait) if size > 1 else None
             if first == self.first and isinstance(group, dist.ProcessGroup):
                 self.group = group
 
     def mixing_weight(self, group: tuple[int, ...], me: int) -> float:
-        "See `_mixing_weight`."
+        "Return the factor on machine `me`'s move to the plain mean of `group`."
         return _mixing_weight(self.images, group, me)
 
     def pass_on(self, tensor: Tensor) -> None:
-        "Give all workers of the machine the tensor of the first."
+        "Broadcast a tensor in place from the machine's first worker to the others."
         if self.group:
             sent = tensor.contiguous()
             dist.broadcast(sent, self.first, group=self.group)
@@ -376,20 +362,20 @@ class Machine:
                 tensor.copy_(sent)
 
     def close(self) -> None:
-        "Leave the process group, when all workers have come here."
+        "Destroy the machine's process group. All of its workers must call it."
         if self.group:
             dist.destroy_process_group(self.group)
 
 # %% ../../nbs/distributed/transport.ipynb #9c9bea6b
 @dataclass
 class _Relayed(Pending):
-    "An exchange of a machine."
+    "An exchange between machines, whose messages the first worker broadcasts to the others."
 
     machine: Machine | None = None
-    arriving: list[Tensor] = field(default_factory=list)  # messages to be passed on
+    arriving: list[Tensor] = field(default_factory=list)  # messages to broadcast
 
     def wait(self) -> None:
-        "Have the messages on all workers of the machine, which wait together."
+        "Wait for the messages, and broadcast them within the machine. All of its workers must call it."
         super().wait()
         arriving, self.arriving = self.arriving, []
         with record_function("step/waiting"):
@@ -399,18 +385,18 @@ class _Relayed(Pending):
 
 
 def _size(message: Tensor, group: tuple[int, ...], summed: bool) -> int:
-    "Bytes that a machine sends in an exchange."
+    "Return the number of bytes that a machine sends in an exchange."
     others = len(group) - 1
     return message.element_size() * (message.numel() * 2 * others // len(group) if summed else message.numel() * others)
 
 
 class MachineExchange(Exchange):
-    "Transport between machines. All workers make it together."
+    "Exchanges messages between machines, through their first workers. All workers must create it."
 
     def __init__(
         self,
-        topology: Topology,  # of the machines
-        machine: Machine,  # this one
+        topology: Topology,  # over machines
+        machine: Machine,
         channels: int = 1,  # exchanges that may be pending at the same time
     ) -> None:
         n = len(machine.sizes)
@@ -419,7 +405,7 @@ class MachineExchange(Exchange):
         self.machine = machine
 
     def start(self, message: Tensor, group: tuple[int, ...], channel: int = 0, summed: bool = False) -> Pending:
-        "Start a message to the other machines of a group."
+        "Start exchanging a message with the other machines of a group."
         me = group.index(self.machine.model_rank)
         if self.machine.is_first:
             sent = super().start(message, group, channel, summed)
@@ -430,7 +416,7 @@ class MachineExchange(Exchange):
         return _Relayed(group, messages, works, size, self.machine, arriving)
 
     def _empty(self, message: Tensor, group: tuple[int, ...], channel: int, summed: bool) -> list[Tensor]:
-        "The own message, with room for the others', or for the sum."
+        "Return this machine's message together with receive buffers for the others, or for the sum."
         is_sum = summed and len(group) > 2
         number = 1 if is_sum else len(group) - 1
         room = self._room(message, channel, number)
