@@ -71,8 +71,8 @@ def streams() -> None:
     logger.remove()
     dist.init_process_group("gloo")
     check_unused_rows()
-    for width, scales, mbit in ((64, ONE, 30), (512, SEVERAL, 100), (8192, ONE, 30)):
-        check_cost(width, scales, torch.optim.AdamW, 0.1 * width**-0.5, 100, **automatic(mbit))
+    for width, scales, mbit, steps in ((64, ONE, 30, 250), (512, SEVERAL, 100, 100), (8192, ONE, 30, 100)):
+        check_cost(width, scales, torch.optim.AdamW, 0.1 * width**-0.5, steps, **automatic(mbit))
     dist.barrier()
 
 

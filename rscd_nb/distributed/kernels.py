@@ -137,7 +137,7 @@ def adder(block: int, bits: int, middle: float) -> Callable:  # takes a sum, cod
 # %% ../../nbs/distributed/kernels.ipynb #8b7f242e
 @njit(cache=True, nogil=True)
 def feed_back(weights: np.ndarray, change: np.ndarray, decoded: np.ndarray, error: np.ndarray) -> None:
-    "The error feedback of `encode_fragment`, on flat arrays. `change` becomes the weights as they were sent."
+    "The error feedback of `Format.encode`, on flat arrays. `change` becomes the weights as they were sent."
     for i in range(len(weights)):
         left_out = change[i] - decoded[i]
         error[i] = np.copysign(min(abs(change[i] - left_out), abs(left_out)), left_out)
