@@ -11,6 +11,7 @@ import math
 from collections import defaultdict
 from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import ExitStack, contextmanager
+from dataclasses import asdict
 from functools import cached_property
 from typing import Any, Protocol, TypeVar
 
@@ -257,9 +258,14 @@ class GossipBucket(FlatParameters, Renamed):
         return ChangeDetector(self.params, self.flat, self._starts)
 
     def note_weights(self) -> None:
-        "Remember the weights as they are now. Any later change that is not noted in turn is an edit."
+        "Bring `flat` up to date, and call `note_own_change`."
+        self.read_weights()
+        self.note_own_change()
+
+    def note_own_change(self, is_step: bool = False) -> None:
+        "Remember the weights after the engine or an optimizer step has changed them. Any other change is an edit."
         if self.may_change:
-            self._changes.note(not self._copied)
+            (self._changes.note_step if is_step else self._changes.note)(not self._copied)
 
     def is_changed(self, is_training: bool) -> bool:
         "Return whether weights were edited since the last step. While training, the host does not wait for the GPU."
@@ -267,7 +273,7 @@ class GossipBucket(FlatParameters, Renamed):
         return is_new or self.steps in self.edits.edited_in.values()
 
     def record_edits(self, is_training: bool) -> None:
-        "Add the edits since `note_weights` to `self.edits`."
+        "Add the edits since `note_own_change` to `self.edits`."
         if self.may_change:
             self.edits.add(
                 self._changes.take_changes(not self._copied, self.steps if is_training else None), self.steps
@@ -299,8 +305,8 @@ class GossipBucket(FlatParameters, Renamed):
             "memory": self.memory,
             "is_sent_late": self.is_sent_late,
             "stream": self.stream and self.stream.state_dict(),
-            "edits": self.edits.state_dict(),
-            "sample": self._changes.seen if self.may_change else None,
+            "edits": asdict(self.edits),
+            "samples": self._changes.state_dict() if self.may_change else None,
         }
 
     def load_state_dict(self, state: dict) -> None:
@@ -325,7 +331,7 @@ class GossipBucket(FlatParameters, Renamed):
         self.memory = {name: t.to(self.flat.device) for name, t in state.get("memory", {}).items()}
         self.is_sent_late, self.edits = state.get("is_sent_late", False), EditLog(**state.get("edits", {}))
         if self.may_change:
-            self._changes.resume(state.get("sample"))
+            self._changes.load_state_dict(state.get("samples") or {})
         if self.stream:
             self.stream.load_state_dict(state["stream"], self.steps, self.flat.device)
 

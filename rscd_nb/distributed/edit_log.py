@@ -6,11 +6,14 @@
 __all__ = []
 
 # %% ../../nbs/distributed/edit_log.ipynb #d22e87f0
+import math
 from dataclasses import dataclass, field
-from typing import Any
+
+from rscd_nb.distributed.sampling import Change
 
 # %% ../../nbs/distributed/edit_log.ipynb #9439e91a
-_LARGE = 0.2  # size of an edit, relative to the weights
+CEASED, LARGE, FIRST, NOT_FINITE = range(4)  # why a parameter is due, by urgency
+_LARGE_SIZE = 0.2  # relative to the weights
 
 
 @dataclass
@@ -18,29 +21,23 @@ class EditLog:
     "The recent edits of a bucket's parameters, by index."
 
     edited_in: dict[int, int] = field(default_factory=dict)  # the step of the latest edit
-    due: dict[int, bool] = field(default_factory=dict)  # whether the edit is large
-    plain: set[int] = field(default_factory=set)
+    plain: dict[int, int] = field(default_factory=dict)  # the step of the latest edit that was not routine
+    due: dict[int, int] = field(default_factory=dict)  # the reason
 
-    def add(self, sizes: dict[int, float], step: int) -> None:
-        "Record edits of these relative sizes. NaN counts as large."
-        for k, size in sizes.items():
-            if (is_large := not size <= _LARGE) or k not in self.edited_in:
-                self.due[k] = is_large or self.due.get(k, False)
-            self.edited_in[k] = step
-            self.plain.add(k)
+    def add(self, changes: dict[int, Change], step: int) -> None:
+        "Record edits that were made after this step."
+        for k, (size, step_size) in changes.items():
+            latest, self.edited_in[k] = self.edited_in.get(k), step
+            reasons = {LARGE: size > _LARGE_SIZE, FIRST: latest is None, NOT_FINITE: size == math.inf}
+            if holding := [reason for reason, holds in reasons.items() if holds]:
+                self.due[k] = max(self.due.get(k, CEASED), *holding)
+            is_routine = size <= min(step_size, _LARGE_SIZE) if size else latest is not None and latest >= step - 1
+            if not is_routine:
+                self.plain[k] = step
 
-    def take_due(self, before: int) -> dict[int, bool]:
+    def take_due(self, before: int) -> dict[int, int]:
         "Forget the edits that are older than the step `before`, and return and clear `due`."
-        ceased = {k for k, step in self.edited_in.items() if step < before}
-        due, self.due = dict.fromkeys(ceased & self.plain, False) | self.due, {}
-        self.plain -= ceased
-        for k in ceased:
-            del self.edited_in[k]
+        due, self.due = {k: CEASED for k, step in self.plain.items() if step < before} | self.due, {}
+        self.plain = {k: step for k, step in self.plain.items() if step >= before}
+        self.edited_in = {k: step for k, step in self.edited_in.items() if step >= before}
         return due
-
-    def state_dict(self) -> dict[str, Any]:
-        "Return the constructor's arguments, as plain values."
-        return {"edited_in": dict(self.edited_in), "due": dict(self.due), "plain": sorted(self.plain)}
-
-    def __post_init__(self) -> None:
-        self.plain = set(self.plain)

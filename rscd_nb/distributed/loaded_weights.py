@@ -67,6 +67,6 @@ class LoadedWeights:
         if workers.rank == 0:
             logger.warning(f"{said}; load initial weights before wrapping the model")
 
-    def note_state(self) -> None:
-        "Note that a gossip state was loaded, in which the replicas differ."
-        self.has_new_state, self._start = True, None
+    def note_state(self, was_replaced: bool) -> None:
+        "Note that a gossip state was loaded, with the value that `was_replaced` had when it was saved."
+        self.has_new_weights, self.has_new_state, self._start = was_replaced, not was_replaced, None

@@ -24,7 +24,7 @@ from rscd_nb.distributed.compression import Piece, Wire, WireSettings, find_wire
 from rscd_nb.distributed.noise import GradientNoise, remove_noise
 from rscd_nb.distributed.options import GossipOptions
 from rscd_nb.distributed.process_group import World, gather
-from rscd_nb.distributed.replicas import in_mode, shared_parameters
+from rscd_nb.distributed.replicas import in_mode, mode_dependent, shared_parameters
 from rscd_nb.distributed.schedule import Schedule
 from rscd_nb.distributed.timing import WaitAdvisor
 from rscd_nb.distributed.topology import Topology
@@ -63,8 +63,7 @@ class LocalReplica:
         self.weights = list(shared_parameters(module).values())  # as of the latest forward pass
         self.buckets: list[GossipBucket] = []
         self.layers = LayerBuckets(module)
-        owners = (m for m in module.modules() if next(m.parameters(recurse=False), None) is not None)
-        self._mode_dependent = [m for m in owners if type(m).train is not nn.Module.train]  # such as LoRA layers
+        self._mode_dependent = mode_dependent(module)
         self.noise = GradientNoise(workers.models, self.noise_budget)
         self.bytes_sent = 0
         is_timed = workers.world.mailbox is None and not options.is_auto
@@ -159,7 +158,7 @@ class LocalReplica:
                 bucket.record_edits(is_training)
             yield
             for bucket in buckets:
-                bucket.note_weights()
+                bucket.note_own_change()
 
     def in_training_mode(self) -> AbstractContextManager:
         "Return a context in which no layer holds state that `eval()` derived from its weights."

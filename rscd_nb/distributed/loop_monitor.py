@@ -188,7 +188,7 @@ class LoopMonitor:
                 self._is_new_turn = False
                 self._send(buckets)
             for bucket in buckets:
-                bucket.note_weights()
+                bucket.note_own_change(is_step=True)
 
     def _notify_join(self, is_early: bool = False) -> None:
         "Notify ranks that have run out of batches of this step, once."
@@ -325,15 +325,18 @@ class LoopMonitor:
 
     def state_dict(self) -> dict[str, Any]:
         "Return the state of the evaluations, and the buckets of the latest step."
-        return self.evaluation.state_dict() | {"stepped": [[b.names[0] for b in buckets] for buckets in self._stepped]}
+        stepped = [[bucket.names[0] for bucket in buckets] for buckets in self._stepped]
+        edits = {"edits": self.edits.state_dict(), "was_replaced": self.loaded.was_replaced}
+        return self.evaluation.state_dict() | {"stepped": stepped} | edits
 
     def load_state_dict(self, state: dict[str, Any] | None) -> None:
         "Restore a state, after the buckets. Early releases saved none. All workers must call it."
         if state:
             self._stepped = [[b for b in self._buckets if b.names[0] in names] for names in state["stepped"]]
         self.evaluation.load_state_dict(state)
+        self.edits.load_state_dict((state or {}).get("edits", {}))
         self._workers.meet("load_gossip_state_dict()")
-        self.loaded.note_state()
+        self.loaded.note_state((state or {}).get("was_replaced", False))
         self.evaluation.watch_module()
 
 # %% ../../nbs/distributed/loop_monitor.ipynb #916ae14d

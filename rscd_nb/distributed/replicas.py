@@ -81,6 +81,13 @@ def skip_equal_tensors() -> AbstractContextManager:
     return ddp_broadcasts_by(sync_differing)
 
 # %% ../../nbs/distributed/replicas.ipynb #ed31b25d
+def mode_dependent(model: nn.Module) -> list[nn.Module]:
+    "Return the innermost modules that override `train` and have frozen weights, or weights of their own."
+    custom = {m: None for m in model.modules() if type(m).train is not nn.Module.train}
+    innermost = [m for m in custom if sum(inner in custom for inner in m.modules()) == 1]
+    return [m for m in innermost if any("." not in name or not p.requires_grad for name, p in m.named_parameters())]
+
+
 @contextmanager
 def in_mode(modules: Sequence[nn.Module], is_training: bool) -> Generator[None]:
     "Call `train(is_training)` on modules, and restore the mode of each submodule afterwards."

@@ -126,6 +126,13 @@ _WATCHED, _OF_EACH = 4096, 32  # elements of all parameters; the least of each
 _MAX_QUEUED = 8
 
 
+class Change(NamedTuple):
+    "A change of a parameter. Sizes are root mean squares of its sample, relative to the weights."
+
+    size: float  # 0 if only torch has counted it; inf if the weights were or are not finite
+    step_size: float  # of the latest optimizer step, for comparison
+
+
 def _differ(a: Tensor, b: Tensor) -> Tensor:
     "Compare bits, so that a NaN equals itself."
     return a.view(torch.int32) != b.view(torch.int32)
@@ -155,7 +162,9 @@ class ChangeDetector:
         self.seen: Tensor | None = None
         self._answer: bool | None = None  # of the latest comparison that was read during training
         self._unread: tuple[int, HostCopy] | None = None  # a later comparison, and its step
-        self._queue: list[tuple[int | None, HostCopy]] = []  # pairs of samples on their way to the host, by step
+        self._step = torch.zeros(sum(self._counts), device=flat.device)  # the sample's change in the latest step
+        self._queue: list[tuple[int, list[int], HostCopy]] = []  # step, counted parameters, samples
+        self._counted_in, self._is_finite = -2, True  # the latest step with counted changes; of the latest sample read
 
     def _sample(self, are_in_flat: bool) -> Tensor:
         return self._flat.index_select(0, self._in_flat) if are_in_flat else self._sampler(self._params)
@@ -187,34 +196,52 @@ class ChangeDetector:
         self._unread = step, HostCopy(differs)
         return self._answer
 
-    def take_changes(
-        self,
-        are_in_flat: bool,  # as for `note`
-        step: int | None = None,  # as for `is_changed`
-    ) -> dict[int, float]:  # by index: the size of the change, relative to the weights; NaN if either is not finite
-        "Return the parameters that have changed, and call `note`."
-        before, changes = self.seen, dict.fromkeys(self._counted(), 0.0)
+    def note_step(self, are_in_flat: bool) -> None:
+        "Call `note` after an optimizer step, and remember the size of that step."
+        before = self.seen
+        self.note(are_in_flat)
+        if before is not None and self.seen is not None:
+            self._step = self.seen - before
+
+    def take_changes(self, are_in_flat: bool, step: int | None = None) -> dict[int, Change]:
+        "Return the changed parameters by index, and call `note`. The arguments are those of `is_changed`."
+        before, counted = self.seen, self._counted()
         self.note(are_in_flat)
         if before is None or self.seen is None:
             return {}
         if not is_gpu(before.device):
-            return changes | self._sizes(before, self.seen)
-        self._queue.append((step, HostCopy(torch.stack([before, self.seen]))))
-        while self._queue and (step is None or self._queue[0][0] != step or len(self._queue) > _MAX_QUEUED):
-            changes |= self._sizes(*self._queue.pop(0)[1].value())
+            return self._changes(counted, before, self.seen, self._step)
+        self._queue.append((step or 0, counted, HostCopy(torch.stack([before, self.seen, self._step]))))
+        is_ordinary = step is not None and self._is_finite and (not counted or self._counted_in >= step - 1)
+        self._counted_in = (step or 0) if counted else self._counted_in
+        oldest, changes = (step or 0) - 1 if is_ordinary else math.inf, {}
+        while self._queue and (self._queue[0][0] < oldest or len(self._queue) > _MAX_QUEUED):
+            _, counted, samples = self._queue.pop(0)
+            self._is_finite = bool(samples.value()[1].isfinite().all())
+            changes |= self._changes(counted, *samples.value())
         return changes
 
     def _counted(self) -> list[int]:
         "Return the parameters on which torch has counted an in-place operation."
         return [k for k, (p, version) in enumerate(zip(self._params, self._versions)) if p._version != version]
 
-    def _sizes(self, before: Tensor, now: Tensor) -> dict[int, float]:
-        if not _differ(before, now).any():
-            return {}
-        scale, parts = before.square().nanmean(), enumerate(zip(before.split(self._counts), now.split(self._counts)))
-        changed = ((k, a, b) for k, (a, b) in parts if _differ(a, b).any())
-        return {k: float((b - a).square().mean() / a.square().mean().maximum(scale)) ** 0.5 for k, a, b in changed}
+    def _changes(self, counted: list[int], before: Tensor, now: Tensor, step: Tensor) -> dict[int, Change]:
+        is_broad = len(counted) > 1 and 2 * len(counted) >= len(self._params)
+        changes = {} if is_broad else dict.fromkeys(counted, Change(0.0, 0.0))
+        if (differs := _differ(before, now)).any():
+            owner = torch.repeat_interleave(torch.tensor(self._counts, device="cpu"))
+            squares = torch.stack([now - before, step, before]).square_()
+            sums = squares.new_zeros(3, len(self._counts)).index_add_(1, owner, squares)
+            scale = sums[2].maximum(squares[2].nanmean() * owner.bincount(minlength=len(self._counts)))
+            sizes = (sums[:2] / scale.clamp(min=1e-30)).sqrt().nan_to_num(math.inf, math.inf).T.tolist()
+            changes |= {k: Change(*sizes[k]) for k in owner[differs].unique().tolist()}
+        return changes
 
-    def resume(self, seen: Tensor | None) -> None:
-        "Compare with a saved `seen` from now on. Loading the weights that it was taken from is no change."
-        self.seen, self._versions, self._queue = None if seen is None else seen.to(self._flat.device), [], []
+    def state_dict(self) -> dict[str, Tensor | None]:
+        "Return the samples."
+        return {"seen": self.seen, "step": self._step}
+
+    def load_state_dict(self, state: dict[str, Tensor | None]) -> None:
+        "Compare with saved samples from now on, so that loading the weights that they were taken from is no change."
+        seen, step = (t if t is None else t.to(self._flat.device) for t in (state.get("seen"), state.get("step")))
+        self.seen, self._step, self._versions, self._queue = seen, self._step if step is None else step, [], []

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from loguru import logger
 
 from rscd_nb.distributed.bucket import GossipBucket
+from rscd_nb.distributed.edit_log import FIRST, NOT_FINITE
 from rscd_nb.distributed.engine import GossipEngine
 from rscd_nb.distributed.replicas import differing
 
@@ -34,8 +35,9 @@ def restart(engine: GossipEngine, bucket: GossipBucket, edited: Sequence[int]) -
         engine.begin_exchanges(bucket)
     else:
         _forget(bucket, spans)
-    bucket.edits.plain -= set(edited)
-    bucket.note_weights()
+    for k in edited:
+        bucket.edits.plain.pop(k, None)
+    bucket.note_own_change()
 
 
 def _forget(bucket: GossipBucket, spans: list[slice]) -> None:
@@ -51,7 +53,7 @@ def _forget(bucket: GossipBucket, spans: list[slice]) -> None:
 
 # %% ../../nbs/distributed/weight_edits.ipynb #74ebacf3
 _INTERVALS, _MIN_STEPS = 12, 32  # without edits, until they have ceased; the anchor has caught up by then
-_BACKOFF = 1000  # backward passes in which small edits do not ask again, after a rank has waited in vain
+_BACKOFF = 1000  # backward passes in which a rank that has waited in vain asks only after a load or a NaN
 
 
 class WeightEdits:
@@ -59,13 +61,13 @@ class WeightEdits:
 
     def __init__(self, engine: GossipEngine) -> None:
         self._engine, self._workers = engine, engine.workers
-        self._asked = self._next_small = 0  # backward passes
+        self._asked = self._quiet_until = 0  # backward passes
         self._was_alone = self._has_warned = False
 
     def settle(
         self,
         passes: int,  # backward passes so far
-        wait: float,  # seconds for the other ranks to arrive, after a small edit
+        wait: float,  # seconds for the other ranks to arrive, after a routine edit
         was_loaded: bool,  # whether the script has called `load_state_dict`
     ) -> None:
         "Restart the parameters that are due, before an optimizer step."
@@ -74,29 +76,40 @@ class WeightEdits:
             return
         windows = (max(_MIN_STEPS, _INTERVALS * engine.schedule_of(bucket).sync_every) for bucket in buckets)
         due = [bucket.edits.take_due(bucket.steps - window) for bucket, window in zip(buckets, windows)]
+        if was_loaded:
+            due = [dict.fromkeys(range(len(bucket.params)), NOT_FINITE) for bucket in buckets]  # as urgent as that
         if not any(due) or self._workers.size == 1:
             return
-        is_large = any(any(edits.values()) for edits in due)
-        if is_large or was_loaded:
-            wait = 1.0 if self._was_alone else min(10.0, self._workers.timeout / 8)
-        elif engine.mixing_keeps_mean or passes < self._next_small:
+        reasons = {reason for edits in due for reason in edits.values()}
+        is_urgent = NOT_FINITE in reasons
+        if not is_urgent and (passes < self._quiet_until or (engine.mixing_keeps_mean and FIRST not in reasons)):
             return
-        if not self._have_all_edited(passes, wait, is_large):
+        if is_urgent or (not engine.mixing_keeps_mean and any(bucket.edits.plain for bucket in buckets)):
+            wait = 1.0 if self._was_alone else min(10.0, self._workers.timeout / 8)
+        if not self._have_all_edited(passes, wait, was_loaded):
             return
         mine = [sorted({*edits, *bucket.edits.plain}) if edits else [] for bucket, edits in zip(buckets, due)]
-        for bucket, theirs in zip(buckets, zip(*self._workers.meet("optimizer.step()", mine))):
-            if edited := sorted(set().union(*theirs)):
+        are_urgent, everyone = zip(*self._workers.meet("optimizer.step()", [is_urgent, mine]))
+        for bucket, theirs in zip(buckets, zip(*everyone)):
+            if (edited := sorted(set().union(*theirs))) and (any(are_urgent) or not engine.mixing_keeps_mean):
                 restart(engine, bucket, edited)
 
-    def _have_all_edited(self, passes: int, wait: float, is_large: bool) -> bool:
+    def _have_all_edited(self, passes: int, wait: float, was_loaded: bool) -> bool:
         steps, self._asked = [bucket.steps for bucket in self._engine.buckets], passes
         self._was_alone = not self._workers.all_ranks_reached("edit", passes, 0, wait, steps)
-        if self._was_alone:
-            self._next_small = passes + _BACKOFF
-        if self._was_alone and is_large and not self._has_warned:
+        self._quiet_until = passes + _BACKOFF if self._was_alone else 0
+        if self._was_alone and was_loaded and not self._has_warned:
             self._has_warned = True
             logger.warning(
-                f"rank {self._workers.rank} changed its weights and other ranks did not, so its weights are "
+                f"rank {self._workers.rank} called load_state_dict() and other ranks did not, so its weights are "
                 "averaged with theirs; to resume from a checkpoint, load it on every rank"
             )
         return not self._was_alone
+
+    def state_dict(self) -> dict[str, int]:
+        "Return what decides whether this rank asks."
+        return {"asked": self._asked, "quiet_until": self._quiet_until}
+
+    def load_state_dict(self, state: dict[str, int]) -> None:
+        "Restore a state. Earlier releases saved none."
+        self._asked, self._quiet_until = state.get("asked", 0), state.get("quiet_until", 0)

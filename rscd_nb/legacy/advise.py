@@ -64,7 +64,7 @@ from rscd_nb.legacy.runs import (
     top1_by_rate,
 )
 from rscd_nb.methods import colours_of, in_words, own_name
-from rscd_nb.models.model import make_model
+from rscd_nb.models.resnet50 import make_model
 
 __all__ = [
     "BENCHED", "PASTED", "median_of", "machines_of", "network_machines", "duration", "draw_answer", "has_base",
