@@ -94,9 +94,11 @@ class GradientScale:
         return True
 
     def state_dict(self) -> dict:
+        "Return the loss scale, and the steps since the last overflow."
         return {"scale": self.scale, "good_steps": self._good_steps}
 
     def load_state_dict(self, state: dict) -> None:
+        "Restore the state that `state_dict` returned."
         self.scale, self._good_steps = state["scale"], state["good_steps"]
 
 # %% ../../nbs/algorithms/gradients.ipynb #07fdeded
