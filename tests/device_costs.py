@@ -11,6 +11,7 @@ from device_fixture import Case, Results
 from device_training import ORDINARY, SETTINGS, Normalized
 from torch import Tensor, nn
 
+from rscd_nb.distributed.gradient_ranges import GradientRanges
 from rscd_nb.distributed.methods import parallelize
 
 WEIGHTS = 2**20  # of the model whose memory is counted
@@ -44,6 +45,7 @@ class Matrices(nn.Module):
 def _count(setting: str, dtype: torch.dtype, shape: tuple[int, int, int], wraps: bool, device: torch.device) -> Any:
     """Counts of two ordinary steps."""
     gc.collect()
+    GradientRanges.allows_long_calibration = False  # its steps are not ordinary
     before, (method, options) = pretend_gpu.memory["now"], SETTINGS[setting]
     model = Matrices(*shape).to(device, dtype)
     model = parallelize(model, method, **options) if wraps else model

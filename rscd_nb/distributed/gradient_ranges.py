@@ -66,6 +66,8 @@ CALIBRATION_STEPS, LONG_CALIBRATION = 1, 16
 class GradientRanges:
     "The ranges of all values in a flat layout of gradients."
 
+    allows_long_calibration = True  # False in a process that times a few steps in place of a long training
+
     def __init__(
         self,
         compression: str,
@@ -73,7 +75,7 @@ class GradientRanges:
         device: torch.device,
         max_calibration: int = CALIBRATION_STEPS,  # steps in bfloat16 if the first gradient is badly scaled
     ) -> None:
-        self._max_calibration = max_calibration
+        self._max_calibration = max_calibration if self.allows_long_calibration else CALIBRATION_STEPS
         self._pieces, size = lay_out(params)
         self._size, self._device = size if compression in ("int8", "int4") else 0, device
         self.load_state_dict({})

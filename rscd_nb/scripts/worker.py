@@ -34,6 +34,7 @@ from ..core import UserError, die_with_parent, fast_imports, write_atomic
 from ..distributed.data_parallel import GossipDataParallel
 from ..distributed.ddp_interface import TorchDDP
 from ..distributed.devices import StepTimer, gpu_in_use, is_gpu, on_device
+from ..distributed.gradient_ranges import GradientRanges
 from ..distributed.process_group import PeerLost, gather
 from ..distributed.replicas import skip_equal_tensors
 from ..launcher.progress import Pace
@@ -265,6 +266,7 @@ def _watch_models(plan: Plan) -> _Watch:
         wrap_collective("init_process_group", init_alone)
     register_optimizer_step_post_hook(watch.stepped)
     if plan.trial:
+        GradientRanges.allows_long_calibration = False  # its bf16 steps would be timed as those of int4
         watch.recorder = TrialRecorder(plan.seconds, Path(plan.trial), watch.steps, watch.finish)
     wrap_destroy_process_group(partial(_finish_and_destroy, watch))
     if not plan.starts_workers:
