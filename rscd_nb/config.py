@@ -126,7 +126,7 @@ class TrainConfig(_Frozen):
     sync_every: int = Field(1, ge=1, description="Steps between exchanges; above 1, allreduce is local SGD. auto (gossip, diloco): stream fragments on a schedule that follows the link; wire then defaults to int2.")
     order: Literal["awc", "atc"] = Field("awc", description="gossip: awc (adapt while communicating) overlaps an exchange with a whole step; atc (adapt then combine) completes it before its layers' next forward pass.")
     rounds_per_step: int = Field(1, ge=1, description="gossip with order=atc: consecutive gossip rounds per step, or auto: half of log2(replicas), rounded up. On one-peer-exp, log2(n) rounds average all n workers, up to rounding.")
-    outer_lr: float | None = Field(0.7, gt=0, description="diloco, and gossip with overlap: outer learning rate. Without this key and the next, gossip takes the adaptive outer step.")
+    outer_lr: float | None = Field(0.7, gt=0, description="diloco, and gossip with overlap: outer learning rate. Without this key and the next, gossip chooses its outer step.")
     outer_momentum: float | None = Field(0.9, ge=0, lt=1, description="Nesterov momentum of the same outer step.")
     fragments: int = Field(1, ge=1, description="diloco: model fragments, exchanged at even intervals over sync_every steps.")
     overlap: int = Field(0, ge=0, description="Steps that overlap an exchange. With 0, diloco blocks. Above 0, gossip streams one fragment per step, and ignores order and bucket_mb.")

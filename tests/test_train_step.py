@@ -50,7 +50,7 @@ def loss_of_step(parallel, step=train_step) -> float:
 def edited(line: str):
     """`train_step` with a line before `worker.finish()`."""
     source = inspect.getsource(train_step).replace("worker.finish()", f"{line}; worker.finish()")
-    exec(source, names := dict(train_step.__globals__))
+    exec(source, names := dict(inspect.unwrap(train_step).__globals__))
     return names["train_step"]
 
 

@@ -109,8 +109,9 @@ def train_all(mbit: int, replicas: int) -> None:
         final_loss("All-Reduce", {}, 2, seed)  # the same for any number of replicas
         final_loss("auto", automatic(mbit, replicas), replicas, seed, mbit)
         fixed = automatic(mbit, replicas) | {"outer_lr": 0.6, "outer_momentum": 0.8}
-        final_loss("fixed outer step", fixed, replicas, seed, mbit)
-        if replicas > 2:  # the cost of the interval alone
+        if replicas == 2:
+            final_loss("fixed outer step", fixed, replicas, seed, mbit)
+        else:  # the cost of the interval alone
             final_loss("exact", fixed | {"topology": "complete", "wire": "fp32"}, replicas, seed, mbit)
     for seed in range(1, 4):
         final_loss("auto", automatic(mbit, replicas), replicas, seed, mbit)

@@ -87,5 +87,5 @@ def mix_fragment(
         outer_step(anchor, momentum, gradient, schedule)
     else:
         beta = schedule.outer_momentum or 0.0
-        adaptive_step(anchor, momentum, gradient, variance, len(messages), beta, is_shared=anchor is reference)
+        adaptive_step(anchor, momentum, gradient, variance, len(messages), beta)
     bucket.flat[at].sub_(fragment.sent).add_(anchor)

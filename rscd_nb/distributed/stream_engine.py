@@ -22,6 +22,7 @@ from rscd_nb.distributed.pacer import Pacer
 from rscd_nb.distributed.schedule import STREAM_BITS, Schedule
 from rscd_nb.distributed.stream import Fragment, Position, mix_fragment
 from rscd_nb.distributed.transport import Pending
+from rscd_nb.methods import suited_outer_step
 
 # %% ../../nbs/distributed/stream_engine.ipynb #9e189ffb
 @dataclass
@@ -129,6 +130,9 @@ class StreamEngine(GossipEngine):
             bucket.rounds += 1
         count, parts = self._next_parts(bucket, position, schedule)
         group = self.topology.peers(self.workers.model_rank, position.cycle + position.number)
+        if schedule.outer_lr is None and self.workers.models > 2:  # the adaptive step is for a pair
+            outer_lr, outer_momentum = suited_outer_step(schedule.sync_every)
+            schedule = schedule._replace(outer_lr=outer_lr, outer_momentum=outer_momentum)
         if len(group) > 1 and parts:
             self._start(bucket, group, parts, schedule.warmed_up(position.cycle))
         stream.position, stream.sent_ahead = position.advanced(count), count - 1
