@@ -107,6 +107,11 @@ class Format(NamedTuple):
         overlaps = ((min(at.stop, span.stop) - max(at.start, span.start), name) for at, name in self._spans())
         return Format([(size // BLOCK, name) for size, name in overlaps if size > 0])
 
+    def raised(self, span: slice, compression: str) -> "Format":
+        "This format, with at least `compression` in some whole blocks."
+        before, after = self.of(slice(0, span.start)), self.of(slice(span.stop, self.boundary(1, 1)))
+        return Format([*before.runs, *self.of(span).at_least(compression).runs, *after.runs]).at_least("int2")
+
     def _spans(self) -> Iterator[tuple[slice, str]]:
         stop = 0
         for blocks, compression in self.runs:

@@ -16,6 +16,9 @@ from rscd_nb.distributed.engine import GossipEngine
 from rscd_nb.distributed.replicas import differing
 
 # %% ../../nbs/distributed/weight_edits.ipynb #4cab2f42
+_SPARSE = 0.01  # share of zeros from which a parameter counts as pruned
+
+
 def restart(engine: GossipEngine, bucket: GossipBucket, edited: Sequence[int]) -> None:
     "Average the parameters with these indices exactly, and forget their past. All ranks must call it."
     values = [bucket.params[k].detach().clone() for k in edited]
@@ -35,6 +38,9 @@ def restart(engine: GossipEngine, bucket: GossipBucket, edited: Sequence[int]) -
         engine.begin_exchanges(bucket)
     else:
         _forget(bucket, spans)
+    if bucket.stream:  # int2 has no code for "no change", so pruned weights would not stay zero
+        for at in bucket.spans(k for k in edited if (places[k] == 0).sum() > _SPARSE * places[k].numel()):
+            bucket.stream.least = bucket.stream.least.raised(at, "int4")
     for k in edited:
         bucket.edits.plain.pop(k, None)
     bucket.note_own_change()
