@@ -95,6 +95,7 @@ website:
           - distributed/stream_engine.ipynb
           - distributed/auto_schedule.ipynb
           - distributed/pacer.ipynb
+          - distributed/link.ipynb
           - distributed/timing.ipynb
           - distributed/compression.ipynb
           - distributed/kernels.ipynb

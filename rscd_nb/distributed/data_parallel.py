@@ -227,6 +227,7 @@ class GossipDataParallel(DDPInterface):
             if init_sync:
                 workers.synchronize([*weights.values(), *buffers.values()])
             self.engine.join_machine(machines, are_equal=init_sync)
+            self.engine.measure_link()
 
     def _monitor_loop(self) -> None:
         self.monitor = LoopMonitor(self)

@@ -82,6 +82,7 @@ class LocalReplica:
         self = cls(module, Workers.of(world, timeout), options, algorithm)
         places = gather((platform.node(), world.local_rank)) if options.between == "machines" else []
         self.join_machine(self.arrange(places))
+        self.measure_link()
         return self
 
     def arrange(self, places: list[Any]) -> tuple[int, ...] | None:  # the machines' sizes, if machines gossip
@@ -107,6 +108,11 @@ class LocalReplica:
             self.noise = GradientNoise(len(machines), self.noise_budget)
             for p in () if are_equal else shared_parameters(self.module).values():
                 machine.pass_on(p.detach())
+
+    def measure_link(self) -> None:
+        "Measure the link between replicas, if the options need it. All workers must call it, after `join_machine`."
+        if self.options.is_auto and self.workers.models > 1:
+            self.workers.measure_link(sum(p.numel() for p in self.weights if p.requires_grad))
 
     def renew_machine(self, bucket: GossipBucket) -> None:
         "Periodically broadcast weights and compression state inside a machine, so that its workers cannot drift."

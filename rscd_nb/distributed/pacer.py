@@ -24,12 +24,11 @@ from rscd_nb.distributed.auto_schedule import (
     choose_schedule,
     for_replicas,
 )
-from rscd_nb.distributed.bucket import GossipBucket
-from rscd_nb.distributed.devices import SideStream, StepTimer
+from rscd_nb.distributed.link import LinkMeter
 from rscd_nb.distributed.schedule import Schedule
-from rscd_nb.distributed.timing import StepMeter, TimedTransfer
+from rscd_nb.distributed.timing import StepMeter
 from rscd_nb.distributed.topology import make_topology
-from rscd_nb.distributed.transport import Pending, backend_for
+from rscd_nb.distributed.transport import Pending
 from rscd_nb.distributed.workers import Workers
 
 # %% ../../nbs/distributed/pacer.ipynb #5fa8bb74
@@ -50,52 +49,24 @@ def _combine(reports: list[Tensor]) -> Measurement:
         max(step), max(jitter), max(byte_time), min(wait), min(filter(math.isfinite, transit), default=0)
     )
 
-# %% ../../nbs/distributed/pacer.ipynb #a1f486bf
-class LinkMeter:
-    "Times the transfers of a stream."
-
-    def __init__(self, workers: Workers) -> None:
-        self._device = workers.device
-        self._stream = SideStream(self._device) if backend_for(self._device, workers.process_group) == "nccl" else None
-        self._transfers: list[tuple[int, StepTimer]] = []  # with the step by which each has ended
-        self._probe: list[tuple[int, StepTimer, int]] = []  # likewise, and with its bytes
-
-    def watch(self, pending: Pending, due: int = 0, is_probe: bool = False) -> Pending:
-        "Time an exchange that has just started."
-        transfer = TimedTransfer(pending.works, self._device, self._stream)
-        pending.works = [transfer]
-        if is_probe:
-            self._probe.append((due, transfer.timer, pending.bytes))
-        else:
-            self._transfers.append((due, transfer.timer))
-        return pending
-
-    def read(self, step: int) -> tuple[list[float], float]:
-        "The seconds of the transfers that have ended since the last call, and those of a byte in a probe, or 0."
-        ended = [timer.times(wait=True) for due, timer in self._transfers if due <= step]
-        self._transfers, byte_time = [one for one in self._transfers if one[0] > step], 0.0
-        while len(self._probe) > 1 and self._probe[1][0] <= step:
-            (_, first, _), (_, second, size), *self._probe = self._probe
-            byte_time = max(second.times(wait=True)[-1] - first.times(wait=True)[-1], 1e-6) / size
-        return [times[-1] - times[0] for times in ended], byte_time
-
 # %% ../../nbs/distributed/pacer.ipynb #26453e42
 _FIRST_WINDOW, _WINDOW, _PROBE_EVERY = 7, 16, 64  # steps
 _TYPICAL_STEP = 0.1  # seconds
-_PROBE_BYTES = 2**14, 2**21  # least and most, of each message before the first step
 
 
 class Pacer:
     "Keeps the schedule of one stream. All workers call its methods in the same steps."
 
-    def __init__(self, workers: Workers, bucket: GossipBucket, group: tuple[int, ...], weights: int, compression: str):
+    def __init__(self, workers: Workers, weights: int, compression: str):
         self._workers, self._exchange = workers, workers.open_exchange(make_topology("complete", workers.models), 1)
         self.history: list[dict[str, Any]] = []  # each schedule, with its first step and its conditions
         self.report: Pending | None = None  # the replicas' times, in flight
         self._read_in = self._probed_in = 0  # steps
         self._has_warned = False
+        self.link = LinkMeter(workers.device, workers.process_group)
         self._begin_window(0)
-        conditions = self._measure_link(bucket, group, weights)
+        assert workers.link
+        conditions = Conditions(_TYPICAL_STEP, *workers.link)
         self.controller = Controller(compression, conditions, choose_schedule(conditions, weights, compression))
 
     @property
@@ -104,26 +75,14 @@ class Pacer:
         return for_replicas(self.controller.schedule, self._workers.models)
 
     def _begin_window(self, step: int) -> None:
-        self.steps, self.link, self._begins_in = StepMeter(self._workers.device), LinkMeter(self._workers), step
+        self.steps, self._begins_in = StepMeter(self._workers.device), step
+        self.link.clear()
 
     def _share(self, measured: Measurement) -> Pending:
         report = torch.tensor(measured, dtype=torch.float64, device=self._workers.device)
         if self._workers.machine:
             self._workers.machine.pass_on(report)
         return self._exchange.start(report, tuple(range(self._workers.models)))
-
-    def _measure_link(self, bucket: GossipBucket, group: tuple[int, ...], weights: int) -> Conditions:
-        "Exchange some empty messages, and then a probe of about the model's size in two bits."
-        size = min(max(weights // 8, _PROBE_BYTES[0]), _PROBE_BYTES[1])
-        for sizes in [*[[1]] * 4, [size, size]] if len(group) > 1 else ():
-            messages = [torch.zeros(n, dtype=torch.uint8, device=self._workers.device) for n in sizes]
-            for pending in [self.link.watch(bucket.exchange.enqueue(m, group), is_probe=len(m) > 1) for m in messages]:
-                pending.wait()
-        transits, byte_time = self.link.read(0)
-        report = self._share(Measurement(0, 0, byte_time, 0, fmean(transits[2:] or [math.inf])))
-        report.wait()
-        measured = _combine(report.messages)
-        return Conditions(_TYPICAL_STEP, size / max(size * measured.byte_time, 1e-6), measured.transit)
 
     def should_probe(self, step: int) -> bool:
         "Whether the fragments of this step are to be a probe."

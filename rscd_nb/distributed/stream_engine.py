@@ -85,7 +85,7 @@ class StreamEngine(GossipEngine):
             bucket.memory["anchor"] = start.clone()
         pacer = bucket.stream.pacer if bucket.stream else None
         if not pacer and self.options.is_auto and self.workers.models > 1:
-            pacer = Pacer(self.workers, bucket, self.topology.peers(rank, 0), self.load, self.options.compression)
+            pacer = Pacer(self.workers, self.load, self.options.compression)
         bucket.stream, bucket.pending = Stream(Format.needed_by(self.module, bucket.params), pacer), None
 
     @property

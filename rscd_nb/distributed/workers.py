@@ -23,6 +23,7 @@ from torch.utils._pytree import tree_flatten, tree_leaves, tree_map, tree_unflat
 from ..core import UserError
 from .collectives import average_
 from .devices import is_gpu, on_device
+from .link import Link, measure_link
 from .process_group import Heartbeat, PeerSilent, World, gather, split_timeout, why_no_message
 from .replicas import differing
 from .topology import Topology
@@ -151,6 +152,7 @@ class Workers:
         self.rank, self.size, self.device = world.rank, world.size, world.device
         self.machine: Machine | None = None  # set if machines gossip, instead of single workers
         self.places: list[Any] = []  # the `whereabouts` of each rank
+        self.link: Link | None = None  # between replicas; None if it was not measured
         self._found_machine: Machine | None = None
 
     def join_machine(self, sizes: tuple[int, ...]) -> Machine:
@@ -165,6 +167,12 @@ class Workers:
                 if 1 < len(sizes := count_workers(self.places)) < self.size:
                     self._found_machine = Machine(sizes, self.rank, self.device, self.timeout)
         return self.machine or self._found_machine
+
+    def measure_link(self, weights: int) -> None:
+        "Set `link`, with a probe that suits a model of so many weights. Call it on all ranks."
+        everyone = dist.get_process_group_ranks(self.process_group or dist.group.WORLD)
+        ranks = self.machine.firsts if self.machine else everyone
+        self.link = measure_link(ranks, weights, self.device, self.process_group)
 
     def open_exchange(self, topology: Topology, channels: int) -> Exchange | MemoryExchange:
         "Open the transport between replicas, for up to `channels` pending exchanges."
