@@ -1,0 +1,218 @@
+"""Optimizers without a noise correction, streamed between two replicas, against DDP with the same optimizer.
+
+    python config/study/stream_optimizers.py GPT        (20 minutes on one core)
+    python config/study/stream_optimizers.py CIFAR-10   (30 minutes)
+
+It needs bitsandbytes, and the images of config/data/cifar10.toml. It appends to a table in runs/, and resumes from it.
+Each learning rate is tuned for DDP on seed 0, and the comparison uses the other seeds. An optimizer passes if on both
+tasks its mean deficit against DDP exceeds AdamW's (or zero, if that is larger) by at most the task's margin."""
+
+import importlib
+import sys
+from collections.abc import Callable, Iterator
+from functools import cache
+from pathlib import Path
+from statistics import fmean
+from typing import Any, NamedTuple
+
+import pandas as pd
+import torch
+from stream_language import CONTEXT, TUNING_SEED, append, stored
+from torch import Tensor, nn, optim
+from torch.nn.functional import cross_entropy
+from torch.nn.utils import parametrize
+from torch.overrides import TorchFunctionMode
+from torchvision.io import decode_image
+
+from rscd_nb.benchmarks.language import texts
+from rscd_nb.distributed.options import GossipOptions
+from rscd_nb.distributed.process_group import World, process_group
+from rscd_nb.distributed.stream_engine import StreamEngine
+from rscd_nb.models.gpt import GPT, random_batch
+from rscd_nb.models.model import narrow_resnet
+
+TABLE, IMAGES = Path("runs/stream_optimizers.csv"), Path("data/cifar10")
+OPTIMIZERS, SEEDS = ("AdamW", "Adamax", "Muon", "Adafactor", "AdamW8bit"), (1, 2, 3)
+INTERVAL, OVERLAP, COMPRESSION = 18, 2, "int4"  # auto's choice for ResNet-50 at 60 ms per step and 100 Mbit/s
+Batch = tuple[Tensor, Tensor]
+
+
+class Task(NamedTuple):
+    """A model with its data."""
+
+    model: Callable[[], nn.Module]
+    batches: Callable[[torch.Generator], Iterator[Batch]]  # of both replicas together
+    score: Callable[[nn.Module], dict[str, float]]
+    steps: int
+    lr: float  # where the tuning starts
+    metric: str
+    margin: float  # negative if higher is better
+
+
+def text_batches(draw: torch.Generator) -> Iterator[Batch]:
+    text = texts()[0]
+    while True:
+        yield random_batch(text, 16, CONTEXT, draw)
+
+
+def text_score(model: nn.Module) -> dict[str, float]:
+    pieces = texts()[1].unfold(0, CONTEXT + 1, CONTEXT)
+    return {"loss": cross_entropy(model(pieces[:, :-1]), pieces[:, 1:]).item()}
+
+
+@cache
+def images(split: str) -> Batch:
+    """All images of a split, normalized and in a fixed random order, and their labels."""
+    classes = sorted((IMAGES / split).iterdir())
+    files = [(file, label) for label, folder in enumerate(classes) for file in sorted(folder.iterdir())]
+    files = [files[k] for k in torch.randperm(len(files), generator=torch.Generator().manual_seed(0))]
+    pixels = torch.stack([decode_image(str(file)) for file, _ in files]).to(memory_format=torch.channels_last)
+    return pixels.float().sub_(120).div_(64), torch.tensor([label for _, label in files])
+
+
+def image_batches(draw: torch.Generator) -> Iterator[Batch]:
+    pixels, labels = images("train")
+    while True:
+        for chosen in torch.randperm(len(labels), generator=draw).split(64)[:-1]:
+            yield pixels[chosen], labels[chosen]
+
+
+def image_score(model: nn.Module) -> dict[str, float]:
+    optim.swa_utils.update_bn(images("train")[0][:2048].split(128), model)
+    pixels, labels = images("test")
+    logits = torch.cat([model.eval()(batch) for batch in pixels.split(128)])
+    return {
+        "loss": cross_entropy(logits, labels).item(),
+        "top1": 100 * (logits.argmax(1) == labels).float().mean().item(),
+    }
+
+
+TASKS = {
+    "GPT": Task(
+        lambda: GPT(context=CONTEXT, width=48, depth=2, heads=2), text_batches, text_score, 1260, 8e-3, "loss", 0.03
+    ),
+    "CIFAR-10": Task(lambda: narrow_resnet(10, width=8), image_batches, image_score, 1260, 16e-3, "top1", -1.0),
+}
+
+
+class AsMatrix(nn.Module):
+    """Stores a convolution's filters as the rows of a matrix, because torch's Muon takes only matrices."""
+
+    def __init__(self, shape: torch.Size) -> None:
+        super().__init__()
+        self.shape = shape
+
+    def forward(self, matrix: Tensor) -> Tensor:
+        return matrix.view(self.shape)
+
+    def right_inverse(self, filters: Tensor) -> Tensor:
+        return filters.flatten(1)
+
+
+class FastBfloat16(TorchFunctionMode):
+    """Computes Muon's bf16 products in fp32 and rounds the result, which is much faster on most CPUs."""
+
+    def __torch_function__(self, func: Any, types: Any, args: tuple = (), kwargs: dict | None = None) -> Any:
+        if func in (torch.addmm, Tensor.matmul, Tensor.__matmul__) and args[0].dtype == torch.bfloat16:
+            return func(*(matrix.float() for matrix in args), **kwargs or {}).bfloat16()
+        return func(*args, **kwargs or {})
+
+
+def make_optimizers(name: str, model: nn.Module, lr: float) -> list[optim.Optimizer]:
+    """Muon gets the hidden layers' matrices, and AdamW the other parameters."""
+    shared: dict[str, Any] = {"lr": lr, "weight_decay": 0.05}
+    if name == "AdamW":
+        return [optim.AdamW(model.parameters(), betas=(0.9, 0.95), fused=True, **shared)]
+    if name == "Adamax":  # its weight decay is an L2 penalty
+        return [optim.Adamax(model.parameters(), lr, foreach=True)]
+    if name == "Adafactor":  # its rate is relative to the weights' size
+        return [optim.Adafactor(model.parameters(), lr)]
+    if name == "AdamW8bit":
+        return [
+            importlib.import_module("bitsandbytes.optim").AdamW8bit(model.parameters(), betas=(0.9, 0.95), **shared)
+        ]
+    hidden = model.blocks if isinstance(model, GPT) else nn.Sequential(*list(model.children())[1:-1])
+    for layer in [layer for layer in hidden.modules() if isinstance(layer, nn.Conv2d)]:
+        parametrize.register_parametrization(layer, "weight", AsMatrix(layer.weight.shape))
+    matrices = {id(p): p for p in hidden.parameters() if p.ndim == 2}
+    return [
+        optim.Muon(matrices.values(), adjust_lr_fn="match_rms_adamw", **shared),
+        optim.AdamW([p for p in model.parameters() if id(p) not in matrices], betas=(0.9, 0.95), fused=True, **shared),
+    ]
+
+
+def make_stream(model: nn.Module, optimizers: list[optim.Optimizer], world: World, interval: int) -> StreamEngine:
+    """A replica's engine, with a stream for each optimizer as in a script, and the default outer step."""
+    options = GossipOptions(compression=COMPRESSION, sync_every=interval, workers_per_node=1, correct_noise=False)
+    options.set_stream(overlap=OVERLAP)
+    engine = StreamEngine.for_world(model, world, options)
+    for optimizer in optimizers:
+        held = {id(p) for p in optimizer.param_groups[0]["params"]}
+        (bucket,) = engine.new_buckets([(name, p) for name, p in model.named_parameters() if id(p) in held])
+        engine.connect([bucket])
+        engine.begin_exchanges(bucket)
+    return engine
+
+
+def train(task: Task, name: str, lr: float, seed: int, interval: int) -> dict[str, float]:
+    """The score of the averaged model. Interval 0 is DDP. A seed gives both methods the same weights and batches."""
+    models, mailbox = [], {}
+    for _ in range(2 if interval else 1):
+        torch.manual_seed(seed)
+        models.append(task.model())
+    optimizers = [make_optimizers(name, model, lr) for model in models]
+    worlds = [World(rank, 2, 0, 1, torch.device("cpu"), mailbox=mailbox) for rank in range(2 if interval else 0)]
+    engines = [make_stream(*replica, interval) for replica in zip(models, optimizers, worlds)]
+    for step, (inputs, targets) in zip(range(task.steps), task.batches(torch.Generator().manual_seed(seed))):
+        for engine in engines:
+            engine.mix_all(engine.arriving())
+        for rank, (x, y) in enumerate(zip(inputs.chunk(2), targets.chunk(2))):
+            (cross_entropy(models[rank % len(models)](x), y) * len(models) / 2).backward()
+        for engine in engines:
+            engine.before_update(engine.buckets)
+        for optimizer in sum(optimizers, []):
+            optimizer.param_groups[0]["lr"] = lr * min(8 * (step + 1) / task.steps, 8 / 7 * (1 - step / task.steps))
+            with FastBfloat16() if isinstance(optimizer, optim.Muon) else torch.no_grad():
+                optimizer.step()
+            optimizer.zero_grad()
+        for pair in zip(*(engine.buckets for engine in engines)):  # the simulated link pairs consecutive messages
+            for engine, bucket in zip(engines, pair):
+                engine.after_update([bucket])
+    with torch.no_grad():
+        for same in zip(*(model.parameters() for model in models)):
+            same[0].copy_(torch.stack(same).mean(0))
+        return task.score(models[0])
+
+
+def result(task: str, name: str, lr: float, seed: int, interval: int = 0) -> dict[str, Any]:
+    """Train, unless the table has this run."""
+    key = {"task": task, "optimizer": name, "interval": interval, "lr": lr, "seed": seed}
+    if not stored(TABLE, **key):
+        with process_group(World.from_env("cpu")):
+            append(TABLE, pd.DataFrame([key | train(TASKS[task], name, lr, seed, interval)]))
+    return stored(TABLE, **key)[0]
+
+
+def tuned_rate(task: str, name: str) -> float:
+    """A rate at which DDP's loss is lower than at half and at twice that rate."""
+    lr = TASKS[task].lr * (4 if name == "Adafactor" else 1)
+    while (best := min((lr, lr / 2, lr * 2), key=lambda rate: result(task, name, rate, TUNING_SEED)["loss"])) != lr:
+        lr = best
+    return lr
+
+
+def deficit(task: str, name: str, interval: int) -> float:
+    """How much worse the stream is than DDP, on average and in units of the task's margin."""
+    lr, metric = tuned_rate(task, name), TASKS[task].metric
+    gaps = [result(task, name, lr, seed, interval)[metric] - result(task, name, lr, seed)[metric] for seed in SEEDS]
+    return fmean(gaps) / TASKS[task].margin
+
+
+if __name__ == "__main__":
+    if len(sys.argv) != 2 or (task := sys.argv[1]) not in TASKS:
+        sys.exit(__doc__)
+    torch.set_num_threads(1)
+    for name in OPTIMIZERS:
+        excess = deficit(task, name, INTERVAL) - max(0, deficit(task, "AdamW", INTERVAL))
+        print(name, "passes" if excess <= 1 else "fails", flush=True)
+    print(f"the results are in {TABLE}")
