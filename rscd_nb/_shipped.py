@@ -158,7 +158,7 @@ DIGESTS: dict[str, dict[str, str]] = {
         "import torch": "375b694d9711",
         "import traits_of": "3d0b560a21cd",
         "train": "ead7c7ee4152",
-        "train_epoch": "8a7bf8e5b0a7",
+        "train_epoch": "d461fa02ccba",
         "train_step": "1598bc7b6d0e",
         "validate": "c17e84c6be4f",
     },

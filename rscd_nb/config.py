@@ -165,7 +165,7 @@ class TrainConfig(_Frozen):
     timeout: int = Field(600, ge=4, description="Seconds until an unresponsive worker ends the run.")
     seed: int = Field(0, ge=0, lt=2**32, description="Seeds initial weights, sample order and augmentation.")
     # evaluation and logging
-    eval_every: int = Field(1, ge=1, description="Epochs between validations; the last is always validated.")
+    eval_every: float = Field(1, gt=0, description="Epochs between validations: a whole number, or a fraction such as 0.25 for four in each epoch. The last epoch is always validated.")
     bn_images: int = Field(512, ge=0, description="Total training images for recalibrating BatchNorm before validation.")
     log_every: int = Field(10, ge=1, description="Steps between lines of metrics.jsonl.")
     max_steps: int | None = Field(None, ge=1, description="Stop after this many steps.")
@@ -219,8 +219,16 @@ class TrainConfig(_Frozen):
             raise ValueError("a whole number is needed, or auto")
         return value if value == "auto" else validate(value)
 
-    @field_serializer("rounds_per_step", "sync_every")
-    def _number_or_auto(self, value) -> int | str:
+    @field_validator("eval_every")
+    @classmethod
+    def _whole_or_fraction(cls, value: float) -> float:
+        "Whole numbers stay integers, because the configuration's hash tells 1 from 1.0."
+        if value >= 1 and value % 1 or value < 1 and abs(value * round(1 / max(value, 1e-9)) - 1) > 0.02:
+            raise ValueError("a whole number is needed, or one divided by a whole number, such as 0.5")
+        return value if value < 1 else int(value)
+
+    @field_serializer("rounds_per_step", "sync_every", "eval_every")
+    def _as_given(self, value) -> int | float | str:
         return value
 
     @model_validator(mode="after")

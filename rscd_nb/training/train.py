@@ -79,6 +79,9 @@ def train_epoch(
         train_step(parallel, images, labels, log)
         if trainer.is_done():
             break
+        if trainer.should_validate_mid_epoch():
+            with log.paused():
+                validate(trainer, epoch_metrics(parallel, progress, trainer.loaders.train.batch_size))
 
     log.end()
     checkpointer.stop_if_requested()

@@ -132,19 +132,27 @@ class Trainer:
 
     def should_validate(self) -> bool:
         "True after every `eval_every` epochs, and at the end."
-        return self.is_done() or self.progress.epochs % self.cfg.eval_every == 0
+        return self.is_done() or self.progress.epochs % max(1, self.cfg.eval_every) == 0
+
+    def should_validate_mid_epoch(self) -> bool:
+        "True after the steps that divide an epoch into equal parts, if `eval_every` is a fraction."
+        parts, steps = round(1 / self.cfg.eval_every), self.run.plan.steps_per_epoch
+        return self.progress.batches < steps and -self.progress.batches * parts % steps < parts
 
     def calibration_images(self) -> Iterable[Tensor]:
-        "Batches that recalibrate BatchNorm after an epoch; none once its statistics are fixed."
-        return () if is_batchnorm_fixed(self.cfg, self.progress.epochs - 1) else self.loaders.calibration_images()
+        "Batches that recalibrate BatchNorm before a validation; none once its statistics are fixed."
+        epoch = self.progress.epochs if self.progress.batches else self.progress.epochs - 1  # of the last step
+        return () if is_batchnorm_fixed(self.cfg, epoch) else self.loaders.calibration_images()
 
     def report(self, model: nn.Module, metrics: dict, traits: list) -> None:
         "Log a validated epoch, and save the averaged model with the outlier statistics of its `traits_of`."
         run, parallel, classes = self.run, self.parallel, self.run.plan.data.classes
         _check_metrics(metrics)
         outliers = gather_outliers(traits)
-        seconds = None if self.cfg.simulate else self.progress.train_seconds
-        line = dict(epoch=self.progress.epochs, step=parallel.steps, train_seconds=seconds, **metrics)
+        progress = self.progress
+        seconds = None if self.cfg.simulate else progress.train_seconds + progress.seconds
+        epoch = progress.epochs + (round(progress.batches / run.plan.steps_per_epoch, 3) if progress.batches else 0)
+        line = dict(epoch=epoch, step=parallel.steps, train_seconds=seconds, **metrics)
         line |= dict(
             consensus=consensus_distance(parallel.models), lr=parallel.lr, bytes_sent=round(parallel.bytes_sent)
         )
