@@ -113,6 +113,12 @@ def type_of(field: Any) -> str:
     return " or ".join("none" if word == "None" else word + limits(field) for word in words)
 
 
+def accepts_auto(half: type[BaseModel], key: str) -> bool:
+    """Whether a validator lets a numeric key be "auto", which its annotation does not show."""
+    validator = half.__pydantic_decorators__.field_validators.get("_or_auto")
+    return validator is not None and key in validator.info.fields
+
+
 def limits(field: Any) -> str:
     """The range that a number must lie in."""
     signs = {"ge": "≥", "gt": ">", "le": "≤", "lt": "<"}
@@ -144,7 +150,8 @@ def keys(half: type[BaseModel], subject: str = "") -> str:
             groups[heading[1]] = rows = []
         elif (found := re.match(r"    (\w+): .*Field\(", line)) and (field := half.model_fields.get(found[1])):
             rows = list(groups.values())[-1]
-            rows.append((code(found[1]), type_of(field), default_value(field.default), field.description or ""))
+            kind = type_of(field) + ' or `"auto"`' * accepts_auto(half, found[1])
+            rows.append((code(found[1]), kind, default_value(field.default), field.description or ""))
     head = ("key", "type", "default", "description")
     return "\n\n".join(
         f"{f'### {name.capitalize()}' if name else ''}\n\n{table(head, rows)}".strip()
