@@ -86,6 +86,7 @@ website:
       - section: Distributed engine
         contents:
           - distributed/data_parallel.ipynb
+          - distributed/batch_sampler.ipynb
           - distributed/local_replica.ipynb
           - distributed/bucket.ipynb
           - distributed/schedule.ipynb
@@ -121,6 +122,8 @@ website:
           - distributed/loop_check.ipynb
           - distributed/buffers.ipynb
           - distributed/input_history.ipynb
+          - distributed/batch_sizes.ipynb
+          - distributed/speed_advisor.ipynb
           - distributed/ddp_interface.ipynb
           - torch_patches.ipynb
           - distributed/methods.ipynb

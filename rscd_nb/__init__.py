@@ -16,6 +16,7 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from rscd_nb.distributed.batch_sampler import DistributedBatchSampler as DistributedBatchSampler
     from rscd_nb.distributed.data_parallel import GossipDataParallel as GossipDataParallel
     from rscd_nb.distributed.methods import parallelize as parallelize
     from rscd_nb.inference.classifier import load_classifier as load_classifier
@@ -25,6 +26,7 @@ else:  # a type checker that saw this function would accept any name
         "Import a top-level name on first use."
         modules = {
             "GossipDataParallel": "distributed.data_parallel",
+            "DistributedBatchSampler": "distributed.batch_sampler",
             "parallelize": "distributed.methods",
             "load_classifier": "inference.classifier",
         }

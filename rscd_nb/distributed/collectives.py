@@ -48,6 +48,7 @@ def _in_chunks(tensors: Sequence[Tensor], least: int = 2**20) -> list[list[Tenso
 def average_(
     tensors: Sequence[Tensor],  # floating point; overwritten by their mean over all workers
     group: dist.ProcessGroup | None = None,  # None: all workers
+    weight: float = 1.0,  # of this worker; the mean of all workers' weights is 1
 ) -> None:
     "Average tensors over the workers."
     note_progress()
@@ -60,6 +61,8 @@ def average_(
             flat = buffer[: sum(sizes)]
             pieces = [piece.view(t.shape) for t, piece in zip(run, flat.split(sizes))]
             copy_each(pieces, run)
+            if weight != 1:
+                flat *= weight
             with record_function("step/waiting"):
                 dist.all_reduce(flat, group=group)
             flat /= dist.get_world_size(group)
@@ -176,7 +179,7 @@ class _Gradients(FlatBucket):
             self.flat = torch.empty(size, dtype=dtype, device=self.params[0].device)
         return self.flat
 
-    def send(self, group: dist.ProcessGroup) -> None:
+    def send(self, group: dist.ProcessGroup, weight: float) -> None:
         "Start the All-Reduce."
         flat, workers = self._memory(), dist.get_world_size(group)
         means, there = self._split(flat)
@@ -184,7 +187,7 @@ class _Gradients(FlatBucket):
             torch._foreach_zero_(absent)
         present = [(mean, p.grad) for p, mean in zip(self.params, means) if p.grad is not None]
         copy_each([mean for mean, _ in present], [g.to_dense() if g.is_sparse else g for _, g in present])
-        flat[: self._end].div_(workers)
+        flat[: self._end].div_(workers / weight)
         _set_flags(there, self.params)
         self.work = dist.all_reduce(flat, group=group, async_op=True)
 
@@ -232,7 +235,7 @@ class _Compressed:
         self.reducer.begin()
         self._flag_reducer.begin()
 
-    def send(self, params: list[Tensor]) -> None:
+    def send(self, params: list[Tensor], weight: float) -> None:
         "Start to average the gradients of a bucket."
         flat, absent, copies, originals = [], [], [], []
         for p in params:
@@ -249,6 +252,8 @@ class _Compressed:
         if absent:
             torch._foreach_zero_(absent)
         copy_each(copies, originals)
+        if weight != 1:
+            torch._foreach_mul_(flat, weight)
         self.reducer.add(params, flat)
 
     def receive(self) -> None:
@@ -287,8 +292,8 @@ class _CompressedBucket:
     def begin(self) -> None:
         self.missing = set(range(len(self.params)))
 
-    def send(self, _: dist.ProcessGroup) -> None:
-        self._compressed.send(self.params)
+    def send(self, _: dist.ProcessGroup, weight: float) -> None:
+        self._compressed.send(self.params, weight)
 
 # %% ../../nbs/distributed/collectives.ipynb #f3570c7e
 class GradientMean:
@@ -305,6 +310,7 @@ class GradientMean:
         self.params = [p for p in params if p.requires_grad]
         self.group, self.compression, self._machine, self._bucket_mb = group, compression, machine, bucket_mb
         self.is_on = True  # False: gradients accumulate locally
+        self.weight = 1.0  # of this worker's gradients; the mean of all workers' weights is 1
         self.overlaps = True  # False: nothing is sent before the backward pass has ended
         self._next: int | None = None  # the bucket to be sent next; None between backward passes
         self._hooks: list[Any] = []
@@ -369,7 +375,7 @@ class GradientMean:
     def _send(self, k: int) -> None:
         if k == 0 and self._compressed:
             self._compressed.begin()
-        self.buckets[k].send(self.group)
+        self.buckets[k].send(self.group, self.weight)
 
     def _find_sparse(self) -> None:
         "Keep the gradients exact that are sparse on any worker."
