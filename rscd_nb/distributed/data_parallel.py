@@ -251,7 +251,7 @@ class GossipDataParallel(DDPInterface):
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
         "Mix the messages that are due, and run the module."
-        is_layerwise = self._eager_before_forward(self, torch.compiler.is_compiling())
+        is_layerwise = self._eager_before_forward(self, torch.compiler.is_compiling(), args, kwargs)
         if self.device_ids and is_gpu(self.device):
             args, kwargs = move_inputs((args, kwargs), self.device)
         if is_layerwise:
@@ -263,9 +263,14 @@ class GossipDataParallel(DDPInterface):
             self._eager_after_forward(self.monitor, args, kwargs)
         return output
 
-    def _before_forward(self, is_compiled: bool) -> bool:  # True if mixing is left to the layers
+    def _before_forward(self, is_compiled: bool, args: Any, kwargs: Any) -> bool:  # True if the layers are to mix
         "Mix the buckets that the forward pass needs."
         self.monitor.before_forward()
+        if torch.is_grad_enabled() and self.require_backward_grad_sync:
+            sizes, gradients = self.engine.batch_sizes, self.monitor.gradients
+            sizes.before_forward(self.engine.weights, (args, kwargs))
+            if mean := gradients._reducer.mean:
+                mean.weight = sizes.weight(within_replica=not gradients.are_averaged)
         may_mix = self.engine.may_wait(self.training) and self.monitor.allows_mixing()
         return may_mix and self.engine.before_forward(is_compiled)
 
@@ -308,6 +313,7 @@ class GossipDataParallel(DDPInterface):
             self.engine.workers.meet("gossip_state_dict()")
         self.monitor.before_saving()
         state = self.engine.state_dict() | {"rounds_per_step": self.rounds_per_step, "order": self.order}
+        state["batch_sizes"] = self.engine.batch_sizes.of_ranks
         return state | {"gradients": self.monitor.gradients.state_dict(), "loop": self.monitor.state_dict()}
 
     def load_gossip_state_dict(
@@ -321,6 +327,7 @@ class GossipDataParallel(DDPInterface):
         state = deepcopy(state)  # training overwrites its tensors
         self.engine.options.choose_rounds(self._unset, state.get("rounds_per_step", 1), state.get("order"))
         self.engine.load_noise(state.get("noise"))
+        self.engine.load_batch_sizes(state.get("batch_sizes"))
         self.monitor.gradients.load_state_dict(state.get("gradients"))
         weights = dict(self.module.named_parameters())
         with self.engine.workers.communication():

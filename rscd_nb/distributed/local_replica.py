@@ -9,8 +9,9 @@ __all__ = []
 import platform
 from collections.abc import Generator, Sequence
 from contextlib import AbstractContextManager, contextmanager
+from functools import cache
 from typing import Any, Protocol, Self
-from weakref import proxy
+from weakref import WeakKeyDictionary, proxy
 
 import torch
 import torch.distributed as dist
@@ -19,13 +20,16 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from rscd_nb.core import UserError
+from rscd_nb.distributed.batch_sizes import BatchSizes, Shares
 from rscd_nb.distributed.bucket import GossipBucket, LayerBuckets, check_compression, plan_buckets
+from rscd_nb.distributed.collectives import average_
 from rscd_nb.distributed.compression import Piece, Wire, WireSettings, find_wire
 from rscd_nb.distributed.noise import GradientNoise, remove_noise
 from rscd_nb.distributed.options import GossipOptions
 from rscd_nb.distributed.process_group import World, gather
 from rscd_nb.distributed.replicas import in_mode, mode_dependent, shared_parameters
 from rscd_nb.distributed.schedule import Schedule
+from rscd_nb.distributed.speed_advisor import SpeedAdvisor
 from rscd_nb.distributed.timing import WaitAdvisor
 from rscd_nb.distributed.topology import Topology
 from rscd_nb.distributed.transport import count_workers, equal_machines
@@ -42,6 +46,15 @@ class Algorithm(Protocol):
 
 # %% ../../nbs/distributed/local_replica.ipynb #b10daf5f
 _RENEWAL = 100  # exchanges between two broadcasts inside a machine
+
+
+@cache
+def _check_pairs(topology: str, largest_group: int) -> None:
+    if largest_group > 2:
+        logger.warning(
+            f"topology {topology} has groups of {largest_group}, which plain gossip does not weight by batch size; "
+            'choose topology="ring" or sync_every="auto"'
+        )
 
 
 class LocalReplica:
@@ -68,6 +81,9 @@ class LocalReplica:
         self.bytes_sent = 0
         is_timed = workers.world.mailbox is None and not options.is_auto
         self.advisor = WaitAdvisor(workers.device, workers.rank, workers.size if is_timed else 1)
+        self.batch_sizes = BatchSizes(workers)
+        self.speed_advisor = SpeedAdvisor(workers, self.batch_sizes)
+        self._shares: WeakKeyDictionary[GossipBucket, Shares | None] = WeakKeyDictionary()  # in force for each bucket
 
     @classmethod
     def for_world(
@@ -143,9 +159,32 @@ class LocalReplica:
         exchange = self.workers.open_exchange(self.topology, channels)
         for bucket in buckets:
             bucket.exchange = exchange
-            if self.workers.machine:
-                bucket.mixing_weight = self.workers.machine.mixing_weight
+            self._apply_shares(bucket)
             self.buckets.append(bucket)
+
+    def _apply_shares(self, bucket: GossipBucket) -> None:
+        "Weight the bucket's means by the ranks' batch sizes if these differ, or else by the sizes of the machines."
+        shares = self._shares[bucket] = self.batch_sizes.shares
+        bucket.mixing_weight = (shares or self.workers.machine or Shares((1,) * self.workers.size)).mixing_weight
+        examples = shares.examples if shares else (1,) * self.workers.models
+        self.noise.workers = sum(examples) / examples[self.workers.model_rank]
+        if shares and self.workers.rank == 0 and not self.weights_any_group:
+            _check_pairs(self.topology.name, max(len(group) for groups in self.topology.rounds for group in groups))
+
+    @property
+    def weights_any_group(self) -> bool:
+        "Whether the means of more than two replicas are weighted too."
+        return self.options.streams
+
+    def shares(self, bucket: GossipBucket, group: tuple[int, ...]) -> list[float]:
+        "Return the share of each member in the group's mean of a bucket."
+        if shares := self._shares.get(bucket):
+            return shares.within(group)
+        return [(2 - bucket.mixing_weight(group, member)) / len(group) for member in group]
+
+    def average(self, tensors: list[Tensor]) -> None:
+        "Average tensors over all ranks in place, weighted by batch size."
+        average_(tensors, self.workers.process_group, self.batch_sizes.weight())
 
     def begin_exchanges(
         self,
@@ -191,6 +230,9 @@ class LocalReplica:
 
     def count_step(self, bucket: GossipBucket) -> None:
         "Count a step of a bucket. Those of the first bucket are timed."
+        if self._shares.get(bucket) != self.batch_sizes.shares:
+            self.algorithm.mix(bucket)  # with the old shares, because other ranks may have mixed it already
+            self._apply_shares(bucket)
         bucket.steps += 1
         if bucket in self.buckets[:1]:
             self.advisor.end_step(self.options.sync_every)
@@ -254,6 +296,12 @@ class LocalReplica:
             )
         for bucket in self.buckets:
             bucket.load_state_dict(by_names[tuple(bucket.names)])
+
+    def load_batch_sizes(self, sizes: list[int] | None) -> None:
+        "Weight the replicas as a saved run did, until the next backward pass finds the present sizes."
+        self.batch_sizes.resume(sizes)
+        for bucket in self.buckets:
+            self._apply_shares(bucket)
 
     def load_noise(self, state: dict[str, Any] | None) -> None:
         "Load the `noise` of a state. A run that was saved without the correction resumes without it."

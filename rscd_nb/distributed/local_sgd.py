@@ -26,6 +26,10 @@ class DiLoCoEngine(GossipEngine):
 
     mixing_keeps_mean = False
 
+    @property
+    def weights_any_group(self) -> bool:
+        return True
+
     def check_compression(self) -> None:  # raises UserError
         if self.wire_class.pairs_only:
             name = self.options.compression
@@ -89,18 +93,26 @@ class DiLoCoEngine(GossipEngine):
     def _move_to_mean(self, wire: Wire, messages: list[Tensor], mean_change: Tensor) -> Tensor:
         "Return the replicas' mean minus this replica's weights, both as they were sent."
         is_summed = wire.sums and self.workers.models > 2
-        wire.add(move := -mean_change, messages[0 if is_summed else self.workers.model_rank], 1.0)
+        mine = messages[0 if is_summed else self.workers.model_rank]
+        wire.add(move := -mean_change, mine, 1 / self._weight)
         return move
+
+    @property
+    def _weight(self) -> float:
+        "The factor on this replica's change that makes the plain mean of the messages a weighted one."
+        shares, n = self.batch_sizes.shares, self.workers.models
+        return n * shares.within(range(n))[self.workers.model_rank] if shares else 1.0
 
     def _encode(self, bucket: GossipBucket) -> Tensor:
         "Encode the change since the latest outer step, reusing the previous message's memory."
         self._fit_memory(bucket)
-        shared, left_out = bucket.memory["shared"], bucket.memory.get("left out")
+        shared, left_out, weight = bucket.memory["shared"], bucket.memory.get("left out"), self._weight
         if left_out is None:
-            return torch.sub(shared, bucket.flat, out=bucket.send_buffer)
+            change = torch.sub(shared, bucket.flat, out=bucket.send_buffer)
+            return change if weight == 1 else change.mul_(weight)
         for at in bucket.spans(bucket.edits.plain):  # these weights are not reset, so they still contain their error
             left_out[at] = 0
-        change = left_out.mul_(bucket.wire.error_feedback).add_(shared).sub_(bucket.flat)
+        change = left_out.mul_(bucket.wire.error_feedback).add_(shared, alpha=weight).sub_(bucket.flat, alpha=weight)
         return encode_change(bucket.wire, change, bucket.send_buffer)
 
     def send(self, bucket: GossipBucket) -> None:

@@ -47,7 +47,7 @@ class GradientNoise:
 
     def __init__(
         self,
-        workers: int,  # the number of gradients in the mean
+        workers: float,  # the examples in the mean gradient over those in the local one
         budget: int | None = None,  # approximate number of samples for the whole model; None: no limit
     ) -> None:
         self.workers, self._budget = workers, budget
