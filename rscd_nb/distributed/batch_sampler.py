@@ -74,7 +74,8 @@ class DistributedBatchSampler(Sampler[list[int]]):
     ) -> None:  # raises UserError
         if (num_replicas is None or rank is None) and not dist.is_initialized():
             raise UserError(
-                "DistributedBatchSampler has no process group; call init_process_group() first, or pass num_replicas and rank."
+                "DistributedBatchSampler has no process group; call init_process_group() first, "
+                "or pass num_replicas and rank."
             )
         self.num_replicas = dist.get_world_size() if num_replicas is None else num_replicas
         self.rank = dist.get_rank() if rank is None else rank

@@ -59,10 +59,11 @@ class SpeedAdvisor:
         if sizes == present:  # a batch of one cannot shrink
             return
         first, last = replicas[slowest][0], replicas[slowest][-1]
+        host = self._workers.places[first][0]
         ranks = f"rank {first}" if first == last else f"ranks {first} to {last}"
         argument = f"batch_sizes={sizes})" if present else f"batch_sizes) with sizes of {sizes} % of the present ones"
         logger.warning(
-            f"training waits for {self._workers.places[first][0]} ({ranks}), which computes {1e3 * max(computing):.0f} ms "
-            f"per step where the fastest takes {1e3 * min(computing):.0f} ms; to balance them, give the DataLoader "
+            f"training waits for {host} ({ranks}), which computes {1e3 * max(computing):.0f} ms per step where the "
+            f"fastest takes {1e3 * min(computing):.0f} ms; to balance them, give the DataLoader "
             f"batch_sampler=rscd_nb.DistributedBatchSampler(dataset, {argument}"
         )
