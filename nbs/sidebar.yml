@@ -120,6 +120,7 @@ website:
           - distributed/edit_log.ipynb
           - distributed/loaded_weights.ipynb
           - distributed/loop_check.ipynb
+          - distributed/fallback_cost.ipynb
           - distributed/buffers.ipynb
           - distributed/input_history.ipynb
           - distributed/batch_sizes.ipynb

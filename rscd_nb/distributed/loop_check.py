@@ -26,6 +26,7 @@ from torch.utils._pytree import tree_leaves
 
 from .buffers import Buffers
 from .collectives import BackwardPasses, GradientMean
+from .fallback_cost import TIMED_PASSES, FirstSteps, fallback_seconds, is_link_bound
 from .process_group import gather
 from .workers import Workers
 from ..torch_patches import latest_scaler
@@ -47,6 +48,15 @@ def _is_a(optimizer: Optimizer, *names: str) -> bool:
 def fits(optimizer: Optimizer) -> bool:
     "Return whether gossip supports an optimizer's `step`."
     return shares_moment(optimizer) or unwrap(type(optimizer).step) in {unwrap(kind.step) for kind in _FITTING}
+
+# %% ../../nbs/distributed/loop_check.ipynb #ceb8f0ad
+_STREAMABLE = [getattr(optim, name) for name in ("Muon", "Adamax", "Adafactor") if hasattr(optim, name)]
+
+
+def is_streamable(optimizer: Optimizer) -> bool:
+    "Return whether an optimizer learns well with an outer step in place of the noise correction."
+    eight_bit: list[Any] = [kind for kind in type(optimizer).__mro__ if kind.__module__ == "bitsandbytes.optim.adamw"]
+    return unwrap(type(optimizer).step) in {unwrap(kind.step) for kind in (*_STREAMABLE, *eight_bit)}
 
 # %% ../../nbs/distributed/loop_check.ipynb #c1da6473
 def optimizers_of(weights: Iterable[Tensor]) -> Iterator[Optimizer]:
@@ -105,6 +115,7 @@ def _is_power_of_two(number: float) -> bool:
 _ELSEWHERE = "no optimizer updates the model's own parameters"
 _CHANGED = "the script changes gradients other than by clip_grad_norm_"
 _TURNS = "parts of the model have gradients on some workers only"
+_UNCORRECTED = "gossip has no noise correction for "
 
 
 class LoopCheck:
@@ -115,9 +126,11 @@ class LoopCheck:
         weights: Sequence[Tensor],  # the trained parameters
         is_strict: bool = True,  # False: accept loops that are sensitive to gradient noise
         trusts: bool = False,  # True: accept any optimizer
+        may_stream: bool = False,  # True: note a streamable optimizer, instead of a reason against gossip
     ) -> None:
         self.is_strict, self.trusts, self.device = is_strict, trusts, weights[0].device
         self.against = ""  # a reason against gossip
+        self.may_stream, self.streamable = may_stream, ""  # the name of such an optimizer
         self.needs_exact = False  # whether gradients must not be rounded
         self._steppers: WeakSet[Optimizer] = WeakSet()  # that have stepped, but for wrappers
         self._wrappers: WeakSet[Optimizer] = WeakSet()
@@ -140,7 +153,10 @@ class LoopCheck:
         elif not isinstance(optimizer, Optimizer) or is_wrapper(optimizer):  # GradScaler takes any object
             self._wrappers.add(optimizer)
         elif self.is_strict and not (self.trusts or fits(optimizer)):
-            self.against = self.against or f"gossip has no noise correction for {_name_of(optimizer)}"
+            if self.may_stream and is_streamable(optimizer):
+                self.streamable = self.streamable or _name_of(optimizer)
+            else:
+                self.against = self.against or _UNCORRECTED + _name_of(optimizer)
 
     def note_missing(self, number: int, places: list[int]) -> None:
         "Remember which weights got no gradient in a backward pass."
@@ -179,7 +195,8 @@ class LoopCheck:
         against = self.against or (_ELSEWHERE if is_elsewhere else "")
         missing, self._missing = self._missing, {}
         rates = sorted(float(group["lr"]) for o in self._steppers for group in o.param_groups if "lr" in group)
-        return {"against": against, "needs_exact": self.needs_exact, "missing": missing, "rates": rates}
+        of_optimizers = {"needs_exact": self.needs_exact, "streamable": self.streamable, "rates": rates}
+        return {"against": against, "missing": missing} | of_optimizers
 
     def _has_moved(self, weights: Sequence[Tensor]) -> bool:
         "Return whether the weights have changed since the last report."
@@ -322,6 +339,13 @@ def _share_loss_scale(params: Sequence[Tensor], workers: Workers) -> None:
 
 # %% ../../nbs/distributed/loop_check.ipynb #8c900d58
 _APART = 10  # the most backward passes by which ranks are expected to differ
+_FORCE = "pass correct_noise=False (rscd run --uncorrected), which may learn worse"
+_WAYS_OUT = {
+    _ELSEWHERE: "give the model's own parameters to the optimizer",
+    _CHANGED: f"clip with clip_grad_norm_ only, or {_FORCE}",
+    _TURNS: _FORCE,
+    _UNCORRECTED: f"use AdamW or SGD, or {_FORCE}",
+}
 
 
 class GradientSharing:
@@ -335,9 +359,11 @@ class GradientSharing:
         buffers: Buffers,
         share_weights: Callable[[], None],  # makes weights and optimizer states equal on all ranks
         check_start: Callable[[], None],  # called on all ranks after their first backward pass
+        keep_outer_step: Callable[[bool], None],  # tells the engine whether its streams need their outer step
     ) -> None:
         self.workers, self.minds_noise = workers, minds_noise
         self.are_averaged = False  # True in the fallback
+        self.streams = False  # True once streamable optimizers are accepted
         self.against = ""  # the reason for the fallback, once it is permanent
         self.compression = compression if compression in ("fp32", "bf16", "int8") else "int4"  # in the fallback
         self.bytes_sent = 0.0  # by the fallback
@@ -346,6 +372,7 @@ class GradientSharing:
         self.are_new = False  # set by each backward pass, and cleared by the noise correction
         self._trusts = False  # accept any optimizer, because a loaded state has gossiped with it
         self._buffers, self._share_weights, self._check_start = buffers, share_weights, check_start
+        self._keep_outer_step, self._first_steps = keep_outer_step, FirstSteps(workers.device)
         self._reports, self._reducer = Reports(workers), Reducer(workers, buffers.module)
         self._hooks: BackwardPasses | None = None
         self._check: LoopCheck | None = None  # created after the first backward pass
@@ -363,9 +390,15 @@ class GradientSharing:
         "True if the ranks compare their reports after the next backward pass."
         return not self._reports.has_ended and _reports_after(self.passes + 1)
 
+    @property
+    def _may_stream(self) -> bool:
+        return self.streams or (self.workers.link is not None and self.workers.models == 2)
+
     def before_forward(self, params: Sequence[Tensor], is_synced: bool) -> None:
         "Hook the trained parameters if they have changed. `is_synced` is False inside `no_sync()`."
         self._is_synced = is_synced
+        if self._may_stream:
+            self._first_steps.forward()
         if self._hooks is None or list(map(id, self._hooks.params)) != list(map(id, params)):
             if self._hooks:
                 self._hooks.close()
@@ -385,8 +418,10 @@ class GradientSharing:
             return
         self.passes += 1
         self.cycle.backward()
+        if self._may_stream:
+            self._first_steps.backward()
         if self._check is None:
-            self._check = LoopCheck(self._hooks.params, self.minds_noise, self._trusts)
+            self._check = LoopCheck(self._hooks.params, self.minds_noise, self._trusts, self._may_stream)
         is_watched = not self.against and (self.passes < 4 or _reports_after(self.passes + 1))  # 1, 2, 3, 7, 15, ...
         if is_watched:
             self._check.note_missing(self.passes, self._hooks.missing)
@@ -404,19 +439,45 @@ class GradientSharing:
         if self._reports.has_ended or self.against:
             return
         may_wait = self.are_averaged or self.may_end_early or self.passes == 1
-        if not (reports := self._reports.exchange(self.passes, check.report(params), may_wait)):
+        report = check.report(params) | {"step": self._first_steps.shortest if check.streamable else 0.0}
+        if not (reports := self._reports.exchange(self.passes, report, may_wait)):
             return
         if self.passes == 1:
             self._check_start()
         against = verdict(reports)
+        is_final = against not in ("", _ELSEWHERE) or self.passes >= TIMED_PASSES
+        against = against or self._try_streaming(reports, params)
         if against and not self.are_averaged:
             self._fall_back(params, any(report["needs_exact"] for report in reports))
         elif self.are_averaged and not against:
             self.are_averaged = False
             self._reducer.build(params, None)
-        if against and (against != _ELSEWHERE or self.passes > 2):
+        if against and is_final:
             self.against = against
-            self._warn(against)
+            self._warn(against, params)
+
+    def _try_streaming(self, reports: Sequence[dict[str, Any]], params: Sequence[Tensor]) -> str:
+        "Accept a streamable optimizer if the fallback would wait for the link. Otherwise return the reason."
+        name = max(report["streamable"] for report in reports)
+        if self.streams or not name:
+            return ""
+        cost, has_gossiped = self._cost(params), self.passes > 1 and not self.are_averaged
+        if has_gossiped or not is_link_bound(cost, max(report["step"] for report in reports)):
+            return _UNCORRECTED + name
+        self.streams = True
+        self._keep_outer_step(True)
+        if self.workers.rank == 0:
+            logger.info(
+                f"streaming with {name}, because All-Reduce would take about {cost:.2g} s per step on this link"
+            )
+        return ""
+
+    def _cost(self, params: Sequence[Tensor]) -> float:
+        "Seconds per backward pass that the fallback needs on the link; 0 if that has not been measured."
+        if not (link := self.workers.link):
+            return 0.0
+        machine = self.workers.find_machine()
+        return fallback_seconds(link, params, self.compression, len(machine.sizes) if machine else self.workers.size)
 
     def _fall_back(self, params: Sequence[Tensor], needs_exact: bool) -> None:
         "Make the replicas equal, and average the gradients of this backward pass."
@@ -428,9 +489,13 @@ class GradientSharing:
             assert self._reducer.mean
             self._reducer.mean.average()
 
-    def _warn(self, reason: str) -> None:
+    def _warn(self, reason: str, params: Sequence[Tensor]) -> None:
+        line = f"falling back to All-Reduce with {self.compression} gradients: {reason}"
+        if is_link_bound(cost := self._cost(params)):
+            way_out = next((way for start, way in _WAYS_OUT.items() if reason.startswith(start)), "use AdamW or SGD")
+            line += f". That takes about {cost:.2g} s per step on this link; to stream instead, {way_out}"
         if self.workers.rank == 0:
-            logger.warning(f"falling back to All-Reduce with {self.compression} gradients: {reason}")
+            logger.warning(line)
 
     def note_gradients(self) -> None:
         "Sample the gradients after `backward()` or `clip_grad_norm_`, if the next step is checked."
@@ -446,7 +511,7 @@ class GradientSharing:
         if self.are_averaged and self.compression != "fp32" and _is_a(optimizer, "LBFGS"):  # the same on all ranks
             self.compression = "fp32"
             self._reducer.build(self._hooks.params, self.compression)
-            self._warn(f"{_name_of(optimizer)} needs exact gradients")
+            self._warn(f"{_name_of(optimizer)} needs exact gradients", self._hooks.params)
 
     def suit(self, optimizer: Optimizer) -> bool:
         "Return whether the noise correction may change this optimizer's second moment."
@@ -473,6 +538,7 @@ class GradientSharing:
             "against": self.against,
             "cycle": [self.cycle.passes, *self.cycle.counts],
             "trusts": self._trusts,
+            "streams": self.streams,
             "compression": self.compression,
             "mean": self._reducer.state_dict() if self.are_averaged else self._reducer.saved,
         }
@@ -482,6 +548,8 @@ class GradientSharing:
         state = state or {"passes": 1, "are_averaged": False, "against": ""}
         self.passes, self.are_averaged, self.against = state["passes"], state["are_averaged"], state["against"]
         self._trusts = state.get("trusts", self.passes > 0 and not self.are_averaged)
+        self.streams = state.get("streams", False)
+        self._keep_outer_step(self.streams)
         if self.are_averaged:
             self.compression = state.get("compression", "fp32")
             if self.compression != "fp32":

@@ -10,7 +10,7 @@ import itertools
 import weakref
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
-from functools import cache
+from functools import cache, partial
 from multiprocessing.util import Finalize
 from typing import Any
 
@@ -54,7 +54,7 @@ class NoiseCorrection:
 
     @property
     def _is_active(self) -> bool:
-        return self._engine.corrects_noise and not self._gradients.are_averaged
+        return self._engine.corrects_noise and not (self._gradients.are_averaged or self._gradients.streams)
 
     def _observe(self, loss_scale: Tensor | None = None) -> None:
         if self._gradients.are_new:
@@ -119,7 +119,8 @@ class LoopMonitor:
         self.buffers = Buffers(model.module, self._workers, model.broadcast_buffers)
         settings = model.correct_noise, self._engine.options.compression
         callbacks = _weakly(self._share_weights), _weakly(self._check_start)
-        self.gradients = GradientSharing(self._workers, *settings, self.buffers, *callbacks)
+        keep_outer_step = partial(setattr, self._engine, "needs_outer_step")
+        self.gradients = GradientSharing(self._workers, *settings, self.buffers, *callbacks, keep_outer_step)
         self.correction = NoiseCorrection(self._engine, self.gradients)
         self.evaluation = Evaluation(model, self.buffers, self.gradients, self.loaded, _weakly(self._called_directly))
         self.exchanged_for = 0  # optimizer steps so far
