@@ -269,7 +269,7 @@ class GossipDataParallel(DDPInterface):
         if torch.is_grad_enabled() and self.require_backward_grad_sync:
             sizes, gradients = self.engine.batch_sizes, self.monitor.gradients
             sizes.before_forward(self.engine.weights, (args, kwargs))
-            if mean := gradients._reducer.mean:
+            if mean := gradients.reducer.mean:
                 mean.weight = sizes.weight(within_replica=not gradients.are_averaged)
         may_mix = self.engine.may_wait(self.training) and self.monitor.allows_mixing()
         return may_mix and self.engine.before_forward(is_compiled)

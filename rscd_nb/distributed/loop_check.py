@@ -373,7 +373,7 @@ class GradientSharing:
         self._trusts = False  # accept any optimizer, because a loaded state has gossiped with it
         self._buffers, self._share_weights, self._check_start = buffers, share_weights, check_start
         self._keep_outer_step, self._first_steps = keep_outer_step, FirstSteps(workers.device)
-        self._reports, self._reducer = Reports(workers), Reducer(workers, buffers.module)
+        self._reports, self.reducer = Reports(workers), Reducer(workers, buffers.module)
         self._hooks: BackwardPasses | None = None
         self._check: LoopCheck | None = None  # created after the first backward pass
         self._is_watching = False  # whether the gradients of the next step are checked
@@ -403,9 +403,9 @@ class GradientSharing:
             if self._hooks:
                 self._hooks.close()
             self._hooks = BackwardPasses(params, self._end_backward)
-            self._reducer.build(params, self.compression if self.are_averaged else None)
-        if self._reducer.mean:
-            self._reducer.mean.before_forward(is_synced)
+            self.reducer.build(params, self.compression if self.are_averaged else None)
+        if self.reducer.mean:
+            self.reducer.mean.before_forward(is_synced)
 
     def _end_backward(self) -> None:
         "Count a backward pass, check its gradients, and compare reports if they are due."
@@ -428,8 +428,8 @@ class GradientSharing:
         if _reports_after(self.passes):
             self._decide(self._check, self._hooks.params)
             self._buffers.exchange(self.passes, is_due=True)
-        if self.are_averaged and self._reducer.mean:
-            self.bytes_sent += self._reducer.mean.bytes
+        if self.are_averaged and self.reducer.mean:
+            self.bytes_sent += self.reducer.mean.bytes
         self._buffers.broadcast() if self.are_averaged else self._buffers.note()
         self._is_watching = (self._is_watching or is_watched) and not self.against
         self.note_gradients()
@@ -451,7 +451,7 @@ class GradientSharing:
             self._fall_back(params, any(report["needs_exact"] for report in reports))
         elif self.are_averaged and not against:
             self.are_averaged = False
-            self._reducer.build(params, None)
+            self.reducer.build(params, None)
         if against and is_final:
             self.against = against
             self._warn(against, params)
@@ -485,9 +485,9 @@ class GradientSharing:
         with self.workers.communication():
             self._share_weights()
             _share_loss_scale(params, self.workers)
-            self._reducer.build(params, self.compression)
-            assert self._reducer.mean
-            self._reducer.mean.average()
+            self.reducer.build(params, self.compression)
+            assert self.reducer.mean
+            self.reducer.mean.average()
 
     def _warn(self, reason: str, params: Sequence[Tensor]) -> None:
         line = f"falling back to All-Reduce with {self.compression} gradients: {reason}"
@@ -510,7 +510,7 @@ class GradientSharing:
         self._is_watching = False
         if self.are_averaged and self.compression != "fp32" and _is_a(optimizer, "LBFGS"):  # the same on all ranks
             self.compression = "fp32"
-            self._reducer.build(self._hooks.params, self.compression)
+            self.reducer.build(self._hooks.params, self.compression)
             self._warn(f"{_name_of(optimizer)} needs exact gradients", self._hooks.params)
 
     def suit(self, optimizer: Optimizer) -> bool:
@@ -523,7 +523,7 @@ class GradientSharing:
 
     def average_zeros(self) -> None:
         "Contribute zeros to the other ranks' average, after running out of batches."
-        if mean := self._reducer.mean:
+        if mean := self.reducer.mean:
             for p in mean.params:
                 p.grad = None
             with self.workers.communication():
@@ -540,7 +540,7 @@ class GradientSharing:
             "trusts": self._trusts,
             "streams": self.streams,
             "compression": self.compression,
-            "mean": self._reducer.state_dict() if self.are_averaged else self._reducer.saved,
+            "mean": self.reducer.state_dict() if self.are_averaged else self.reducer.saved,
         }
 
     def load_state_dict(self, state: dict[str, Any] | None) -> None:
@@ -556,7 +556,7 @@ class GradientSharing:
                 self.workers.find_machine()  # a collective, and one rank may make the next forward pass alone
         if self._hooks:
             self._hooks.close()
-        self._reducer.reset(state.get("mean"))
+        self.reducer.reset(state.get("mean"))
         self._check = self._hooks = self._reports.previous = None
         self._began, self._passes_before = time.monotonic(), self.passes
         self.cycle = Cycle(*state.get("cycle", ()))
