@@ -87,6 +87,11 @@ class DistributedBatchSampler(Sampler[list[int]]):
         "Set the epoch, which selects the order of the next iteration."
         self.epoch = epoch
 
+    @property
+    def sampler(self) -> "DistributedBatchSampler":
+        "This object. Lightning calls `set_epoch` on a batch sampler's `sampler`."
+        return self
+
     def __len__(self) -> int:
         steps, rest = divmod(len(self.dataset), sum(self.batch_sizes))
         return steps + (rest > 0 and not self.drop_last)
