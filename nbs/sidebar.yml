@@ -101,6 +101,7 @@ website:
           - distributed/compression.ipynb
           - distributed/kernels.ipynb
           - distributed/transport.ipynb
+          - distributed/gloo_route.ipynb
           - distributed/topology.ipynb
           - distributed/noise.ipynb
           - distributed/sampling.ipynb

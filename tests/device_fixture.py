@@ -15,6 +15,7 @@ from multiprocessing import get_context
 from multiprocessing.connection import wait
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pretend_gpu
 import pretend_nccl
@@ -22,6 +23,8 @@ import torch
 import torch._dynamo  # optimizers import it: once here, not in each worker
 import torch.distributed as dist
 from loguru import logger
+
+from rscd_nb.distributed.link import Link
 
 Case = Callable[[torch.device], Any]  # called on every worker; returns tensors and built-in types
 TIMEOUT = 240  # seconds for one case
@@ -68,6 +71,7 @@ def _work(kind: str, rank: int, workers: int, each: int, cases: dict[str, Case],
     gc.freeze()  # collections would copy the pages that it shares with its parent
     torch.set_num_threads(1)
     logger.remove()
+    patch.object(Link, "suits_nccl", True).start()  # whatever the load on this machine
     name = "the set-up"
     try:
         device, backend = _open(kind, rank)

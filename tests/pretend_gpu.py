@@ -30,6 +30,7 @@ C: Any = torch._C
 kernels: Counter[str] = Counter()  # by the line of rscd_nb that launched them; "script" for all others
 waits: Counter[str] = Counter()  # host synchronizations, likewise
 memory = {"now": 0, "peak": 0}  # bytes
+queues: list[Callable[[], None]] = []  # `synchronize` calls each, to wait for work that runs in the background
 _libraries: list[Any] = []  # their kernels are registered while they live
 _thread = threading.local()
 _empty = torch.empty  # before it is patched
@@ -326,7 +327,7 @@ def _patch_torch() -> None:
 class Event:
     is_behind = False  # True: the device reaches no event until the host waits for it
 
-    def __init__(self, enable_timing: bool = False) -> None:
+    def __init__(self, enable_timing: bool = False, blocking: bool = False) -> None:
         self._has_timing, self._time, self._is_reached = enable_timing, 0.0, True
 
     def record(self, stream: Any = None) -> None:
@@ -370,6 +371,8 @@ class _Module(backend_registration._DummyBackendModule):
 
     def synchronize(self, device: Any = None) -> None:
         waits[where()] += 1
+        for wait_for_all in queues:
+            wait_for_all()
 
     def set_device(self, device: Any) -> None:
         _thread.is_current = True

@@ -1,8 +1,13 @@
-"""A process group for the pretend GPU that refuses what NCCL refuses, and moves the bytes with gloo."""
+"""A process group for the pretend GPU that refuses what NCCL refuses, queues as it does, and moves the bytes with gloo.
+
+A communicator runs one kernel at a time. Kernels start in program order across communicators, as with
+NCCL_LAUNCH_ORDER_IMPLICIT=1, so one that is queued holds up all later ones. Synchronizing the device waits for all of
+them. Where a real GPU would wait for a kernel, the host does."""
 
 import threading
+from collections.abc import Callable
 from datetime import timedelta
-from functools import partialmethod
+from functools import partial, partialmethod
 from typing import Any
 
 import pretend_gpu
@@ -19,21 +24,70 @@ _OPERATIONS = (
 )
 
 
+class _Kernel:
+    """A collective, or a batch of sends and receives."""
+
+    def __init__(self) -> None:
+        self.operations: list[Callable[[], dist.Work]] = []
+        self.communicator: Any = None
+        self.started, self.ended = threading.Event(), threading.Event()
+        self.error: Exception | None = None
+
+    def launch(self) -> None:
+        before = _unfinished[:] = [kernel for kernel in _unfinished if not kernel.ended.is_set()]
+        turn = [kernel.ended if kernel.communicator == self.communicator else kernel.started for kernel in before]
+        _unfinished.append(self)
+        threading.Thread(target=self._run, args=(turn,), daemon=True).start()
+
+    def _run(self, turn: list[threading.Event]) -> None:
+        for event in turn:
+            event.wait()
+        try:
+            works = [start() for start in self.operations]
+            self.started.set()
+            for work in works:
+                work.wait()
+        except RuntimeError as e:
+            self.error = e
+        works = self.operations = []
+        self.started.set()
+        self.ended.set()
+
+
+_unfinished: list[_Kernel] = []  # in the order of their launch
+_batch: list[_Kernel] = []  # the one that is being filled
+
+
+def _wait_for_all() -> None:
+    for kernel in list(_unfinished):
+        kernel.ended.wait()
+
+
+def _as_one_kernel(batch_isend_irecv: Callable, operations: list[dist.P2POp]) -> list[dist.Work]:
+    _batch.append(kernel := _Kernel())
+    try:
+        return batch_isend_irecv(operations)
+    finally:
+        _batch.clear()
+        kernel.launch()
+
+
 class _Work(dist.Work):
     """Keeps its tensors until it is waited for. Callbacks of its future run in the thread that adds them."""
 
-    def __init__(self, work: dist.Work, result: list[torch.Tensor], used: list[torch.Tensor]) -> None:
+    def __init__(self, kernel: _Kernel, result: list[torch.Tensor], used: list[torch.Tensor]) -> None:
         super().__init__()
-        self._work, self._result, self._used = work, result, used
+        self._kernel, self._result, self._used = kernel, result, used
 
     def wait(self, timeout: Any = None) -> bool:
-        if self._work is not None:
-            self._work.wait()
-        self._work, self._used = None, []
+        self._kernel.ended.wait()
+        self._used = []
+        if self._kernel.error:
+            raise self._kernel.error
         return True
 
     def is_completed(self) -> bool:
-        return self._work is None or self._work.is_completed()
+        return self._kernel.ended.is_set()
 
     def get_future(self) -> Future:
         self.wait()
@@ -74,8 +128,15 @@ class _Group(dist.ProcessGroup):
             args, kwargs = (), {}
             pretend_gpu.waits[where()] += 1
         pretend_gpu.kernels[where()] += 1
-        work = getattr(self._on_host, name)(*on_host(args), **kwargs)
-        return _Work(work, tensors_in(args[:1]), tensors)
+        kernel = _batch[0] if _batch else _Kernel()
+        kernel.communicator = (self, "" if _batch else pair)  # a lone send or receive has one for its pair
+        kernel.operations.append(self._operation(name, on_host(args), kwargs))
+        if not _batch:
+            kernel.launch()
+        return _Work(kernel, tensors_in(args[:1]), tensors)
+
+    def _operation(self, name: str, args: list, kwargs: dict[str, Any]) -> Callable[[], dist.Work]:
+        return partial(getattr(self._on_host, name), *args, **kwargs)
 
 
 for _name in _OPERATIONS.split():
@@ -92,5 +153,7 @@ def install() -> str:
     """Add the backend to this process, after `pretend_gpu.install`; its name for `init_process_group`."""
     dist.Backend.register_backend(BACKEND, _Group, devices=[NAME])
     vars(dist)["get_backend_config"] = lambda group=None: f"{NAME}:nccl"
+    vars(dist)["batch_isend_irecv"] = partial(_as_one_kernel, dist.batch_isend_irecv)
+    pretend_gpu.queues.append(_wait_for_all)
     vars(dist.distributed_c10d)["_get_object_coll_device"] = _device_of_objects
     return BACKEND

@@ -9,6 +9,7 @@ import unittest
 from functools import partial
 from itertools import cycle
 from pathlib import Path
+from unittest.mock import patch
 
 import device_loops
 import device_training
@@ -18,6 +19,7 @@ from device_fixture import Results, why_unavailable
 from device_training import SETTINGS, VARIANTS
 
 from rscd_nb import GossipDataParallel
+from rscd_nb.distributed.link import Link
 
 PACKAGE = Path(__file__).resolve().parent.parent / "rscd_nb"
 # CUDA has no kernel with which GradScaler could unscale bf16 gradients.
@@ -32,14 +34,16 @@ class CudaTwoByTwoWorkers(device_training.Methods):
     kind, variants, workers, each = "cuda", ON_CUDA, 4, 2
 
 
-def automatic_schedule(device: torch.device) -> tuple[list, bool]:
-    model = GossipDataParallel(device_training.network(device), sync_every="auto")
+def automatic_schedule(by_nccl: bool, device: torch.device) -> tuple[list, bool]:
+    with patch.object(Link, "suits_nccl", by_nccl):
+        model = GossipDataParallel(device_training.network(device), sync_every="auto")
     optimizer, losses = torch.optim.SGD(model.parameters(), lr=0.1), []
     for step in range(90):  # with a probe
         optimizer.zero_grad()
         losses.append(loss := model(device_training.batch(step, device)).square().mean())
         loss.backward()
         optimizer.step()
+    assert model.engine.buckets[0].exchange.enqueues_by_nccl == by_nccl
     with model.averaged():
         return model.schedules, losses[-1].item() < losses[0].item() / 2
 
@@ -50,9 +54,12 @@ class PretendAutomaticSchedule(unittest.TestCase):
     def test_ranks_agree_and_learn(self) -> None:
         if why := why_unavailable(self.kind):
             self.skipTest(why)
-        first, second = Results(self.kind, {"auto": automatic_schedule})["auto"]
-        self.assertTrue(all(first))
-        self.assertEqual(first, second)
+        routes = {name: partial(automatic_schedule, name == "nccl") for name in ("nccl", "gloo")}
+        results = Results(self.kind, routes, each=1)
+        for name in routes:
+            first, second = results[name]
+            self.assertTrue(all(first), name)
+            self.assertEqual(first, second, name)
 
 
 class CudaAutomaticSchedule(PretendAutomaticSchedule):

@@ -80,12 +80,13 @@ def fork_rng(device: torch.device) -> AbstractContextManager:
 def record_event(
     device: torch.device,
     timing: bool = False,  # True if `elapsed_time` will be called
+    may_sleep: bool = False,  # True: a thread that waits for the event sleeps, instead of spinning
 ) -> Any:  # an event; None on the CPU
     "Record an event on the current stream of a device."
     if not is_gpu(device):
         return None
     module = torch.get_device_module(device)
-    event = module.Event(enable_timing=timing)
+    event = module.Event(enable_timing=timing, blocking=True) if may_sleep else module.Event(enable_timing=timing)
     event.record(module.current_stream(device))
     return event
 
@@ -136,9 +137,9 @@ def pinned_like(tensor: Tensor) -> Tensor:
 class HostCopy:
     "A copy of a dense tensor in host memory, made without blocking the host."
 
-    def __init__(self, tensor: Tensor) -> None:
+    def __init__(self, tensor: Tensor, may_sleep: bool = False) -> None:  # see `record_event`
         self._copy = pinned_like(tensor).copy_(tensor.detach(), non_blocking=True)
-        self._arrival = record_event(tensor.device)
+        self._arrival = record_event(tensor.device, may_sleep=may_sleep)
 
     def is_ready(self) -> bool:
         "Return whether `value` would return without blocking."

@@ -13,15 +13,24 @@ import torch
 import torch.distributed as dist
 
 from rscd_nb.distributed.devices import SideStream, StepTimer
+from rscd_nb.distributed.gloo_route import HostTransfer
 from rscd_nb.distributed.timing import TimedTransfer
 from rscd_nb.distributed.transport import Pending, backend_for, swap
 
 # %% ../../nbs/distributed/link.ipynb #1fca90c3
+_FAST_BANDWIDTH, _FAST_LATENCY = 3e9 / 8, 2e-3  # 2.5 Gigabit Ethernet is slow, and so is a link between cities
+
+
 class Link(NamedTuple):
     "The speed of the slowest connection between replicas."
 
     bandwidth: float  # bytes per second
     latency: float  # seconds for an empty exchange
+
+    @property
+    def suits_nccl(self) -> bool:
+        "Whether the link is too fast for the gloo route to help."
+        return self.bandwidth >= _FAST_BANDWIDTH and self.latency <= _FAST_LATENCY
 
 
 def _pairs(ranks: Sequence[int]) -> list[tuple[int, int]]:
@@ -30,6 +39,7 @@ def _pairs(ranks: Sequence[int]) -> list[tuple[int, int]]:
 
 # %% ../../nbs/distributed/link.ipynb #3f03b4b3
 _PROBE_BYTES = 2**14, 2**21  # least and most, of each large message
+_LEAST_ON_NCCL = 2**18  # a fast link carries less in the time that a launch takes
 _TAG = 2**20  # apart from the tags of a script's own messages
 
 
@@ -53,7 +63,8 @@ def measure_link(
     group: dist.ProcessGroup | None = None,  # None: all workers
 ) -> Link:
     "Measure the link between replicas. All ranks of the group must call it, and get the same result."
-    size, me, pairs = min(max(weights // 8, _PROBE_BYTES[0]), _PROBE_BYTES[1]), dist.get_rank(), _pairs(ranks)
+    least = _LEAST_ON_NCCL if backend_for(device, group) == "nccl" else _PROBE_BYTES[0]
+    size, me, pairs = min(max(weights // 8, least), _PROBE_BYTES[1]), dist.get_rank(), _pairs(ranks)
     times = torch.zeros(len(pairs), 2, 2, dtype=torch.float64, device=device)  # by pair, member and kind
     for k, pair in enumerate(pairs):
         if me in pair:
@@ -80,8 +91,9 @@ class LinkMeter:
 
     def watch(self, pending: Pending, due: int = 0, is_probe: bool = False) -> Pending:
         "Time an exchange that has just started."
-        transfer = TimedTransfer(pending.works, self._device, self._stream)
-        pending.works = [transfer]
+        if not any(isinstance(work, HostTransfer) for work in pending.works):  # which times itself
+            pending.works = [TimedTransfer(pending.works, self._device, self._stream)]
+        (transfer,) = pending.works
         if is_probe:
             self._probe.append((due, transfer.timer, pending.bytes))
         else:

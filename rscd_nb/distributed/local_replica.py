@@ -127,8 +127,8 @@ class LocalReplica:
 
     def measure_link(self) -> None:
         "Measure the link between replicas, if the options need it. All workers must call it, after `join_machine`."
-        if self.options.is_auto and self.workers.models > 1:
-            self.workers.measure_link(sum(p.numel() for p in self.weights if p.requires_grad))
+        if self.options.streams and self.workers.models > 1:
+            self.workers.measure_link(sum(p.numel() for p in self.weights if p.requires_grad), self.options.is_auto)
 
     def renew_machine(self, bucket: GossipBucket) -> None:
         "Periodically broadcast weights and compression state inside a machine, so that its workers cannot drift."

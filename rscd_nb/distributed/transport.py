@@ -20,6 +20,7 @@ from torch.profiler import record_function
 
 from ..core import UserError
 from .devices import is_gpu, pinned_like
+from .gloo_route import GlooRoute
 from .process_group import World, gather, message_timeout
 from .topology import Topology
 
@@ -114,6 +115,7 @@ class Exchange:
         channels: int = 1,  # exchanges that may be pending at the same time
         process_group: dist.ProcessGroup | None = None,  # for a subset of the ranks, or if the script uses it too
         ranks: list[int] | None = None,  # global ranks that communicate; `world.rank` then indexes this list
+        route: GlooRoute | None = None,  # carries all messages but sums
     ):
         theirs = gather(topology.rounds, process_group)
         if odd := [rank for rank, rounds in enumerate(theirs) if rounds != theirs[0]]:
@@ -151,6 +153,8 @@ class Exchange:
             if dist.get_rank() in self._ranks:  # a communicator's first use must involve all members
                 dist.all_reduce(torch.zeros(1, device=world.device), group=self._channels[0])
         self._received: dict[int, list[Tensor]] = {}  # receive buffers by channel, reused to avoid allocations
+        self._by_gloo = route.open_channel() if route else None
+        self.enqueues_by_nccl = backend == "nccl" and not route
 
     def start(
         self,
@@ -160,6 +164,11 @@ class Exchange:
         summed: bool = False,  # whether only the sum of the messages is needed
     ) -> Pending:  # the channel's next exchange reuses the receive buffers
         "Start exchanging a message with the other members of a group."
+        if self._by_gloo and not (summed and len(group) > 2):
+            peers = [member for member in group if member != self.rank]
+            inbox = dict(zip(peers, self._room(message, channel, len(peers))))
+            messages = [inbox.get(member, message) for member in group]
+            return Pending(group, messages, [self._by_gloo(message, inbox)], message.nbytes * len(peers))
         room = self._room(message, channel, len(group) if len(group) > 2 and not summed else 1)
         if len(group) > 2:
             return _share(message, group, self._groups[group], summed, room)
@@ -201,6 +210,8 @@ class _PendingSum(Pending):
 # %% ../../nbs/distributed/transport.ipynb #da50b75a
 class MemoryExchange:
     "An `Exchange` between simulated workers. All members must start an exchange before any waits for it."
+
+    enqueues_by_nccl = False
 
     def __init__(self, world: World):
         self.rank, self._mailbox = world.rank, cast(dict, world.mailbox)
@@ -398,10 +409,11 @@ class MachineExchange(Exchange):
         topology: Topology,  # over machines
         machine: Machine,
         channels: int = 1,  # exchanges that may be pending at the same time
+        route: GlooRoute | None = None,  # carries all messages but sums
     ) -> None:
         n = len(machine.sizes)
         world = World(machine.model_rank, n, machine.model_rank, n, machine.device)
-        super().__init__(topology, world, machine.timeout, channels, ranks=machine.firsts)
+        super().__init__(topology, world, machine.timeout, channels, ranks=machine.firsts, route=route)
         self.machine = machine
 
     def start(self, message: Tensor, group: tuple[int, ...], channel: int = 0, summed: bool = False) -> Pending:

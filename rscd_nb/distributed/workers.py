@@ -23,11 +23,12 @@ from torch.utils._pytree import tree_flatten, tree_leaves, tree_map, tree_unflat
 from ..core import UserError
 from .collectives import average_
 from .devices import is_gpu, on_device
+from .gloo_route import GlooRoute, connect_gloo
 from .link import Link, measure_link
 from .process_group import Heartbeat, PeerSilent, World, gather, split_timeout, why_no_message
 from .replicas import differing
 from .topology import Topology
-from .transport import Exchange, Machine, MachineExchange, MemoryExchange, count_workers
+from .transport import Exchange, Machine, MachineExchange, MemoryExchange, backend_for, count_workers
 
 # %% ../../nbs/distributed/workers.ipynb #13fb442b
 class Barrier:
@@ -153,6 +154,7 @@ class Workers:
         self.machine: Machine | None = None  # set if machines gossip, instead of single workers
         self.places: list[Any] = []  # the `whereabouts` of each rank
         self.link: Link | None = None  # between replicas; None if it was not measured
+        self._route: GlooRoute | None = None
         self._found_machine: Machine | None = None
 
     def join_machine(self, sizes: tuple[int, ...]) -> Machine:
@@ -168,19 +170,37 @@ class Workers:
                     self._found_machine = Machine(sizes, self.rank, self.device, self.timeout)
         return self.machine or self._found_machine
 
-    def measure_link(self, weights: int) -> None:
-        "Set `link`, with a probe that suits a model of so many weights. Call it on all ranks."
-        everyone = dist.get_process_group_ranks(self.process_group or dist.group.WORLD)
-        ranks = self.machine.firsts if self.machine else everyone
-        self.link = measure_link(ranks, weights, self.device, self.process_group)
+    def measure_link(
+        self,
+        weights: int,  # that are trained
+        is_auto: bool = True,  # False: the schedule is fixed, so `link` stays None
+    ) -> None:
+        "Prepare for a stream: set `link`, and connect GPUs by gloo if it is slow. Call it on all ranks."
+        if self.world.mailbox is not None:
+            return
+        group: Any = self.process_group or dist.group.WORLD
+        ranks = self.machine.firsts if self.machine else dist.get_process_group_ranks(group)
+        may_need_gloo = backend_for(self.device, group) == "nccl" and self._are_on_several_machines()
+        if is_auto or may_need_gloo:
+            link = measure_link(ranks, weights, self.device, group)
+            self.link = link if is_auto else None
+            if may_need_gloo and not link.suits_nccl:
+                self._route = connect_gloo(ranks, group, self.timeout)
+
+    def _are_on_several_machines(self) -> bool:
+        if not self.places:  # a configured run
+            return self.world.local_size < self.size
+        hosts, local_ranks = zip(*self.places)
+        known = [rank for rank in local_ranks if rank is not None]
+        return len(set(hosts)) > 1 or len(set(known)) < len(known)
 
     def open_exchange(self, topology: Topology, channels: int) -> Exchange | MemoryExchange:
         "Open the transport between replicas, for up to `channels` pending exchanges."
         if self.machine:
-            return MachineExchange(topology, self.machine, channels)
+            return MachineExchange(topology, self.machine, channels, self._route)
         if self.size == 1 or self.world.mailbox is not None:
             return MemoryExchange(self.world)
-        return Exchange(topology, self.world, self.timeout, channels, self.process_group)
+        return Exchange(topology, self.world, self.timeout, channels, self.process_group, route=self._route)
 
     @property
     def models(self) -> int:
