@@ -94,6 +94,7 @@ website:
           - distributed/adaptive_step.ipynb
           - distributed/fragment_format.ipynb
           - distributed/stream_engine.ipynb
+          - distributed/stream_mean.ipynb
           - distributed/auto_schedule.ipynb
           - distributed/pacer.ipynb
           - distributed/link.ipynb

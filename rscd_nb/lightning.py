@@ -76,7 +76,7 @@ class GossipMethods(_Base):
     def on_train_end(self) -> None:
         "Leave the mean in the module of every worker, also of what its own `state_dict` leaves out."
         tensors = [*self.lightning_module.parameters(), *self.lightning_module.buffers()]
-        with self.model.averaged():
+        with self.model.monitor.evaluation.averaged(may_round=False):
             mean = [tensor.detach().clone() for tensor in tensors]
         with torch.no_grad():
             for tensor, value in zip(tensors, mean):

@@ -49,11 +49,11 @@ class GossipTrainer(Trainer):
     # the workers' mean
 
     @contextmanager
-    def _mean(self) -> Generator[None]:
+    def _mean(self, may_round: bool = True) -> Generator[None]:
         "Have the workers' mean in the model. They enter together."
         apart, self._apart = self._apart, None
         try:
-            with apart.monitor.evaluation.averaged(keeps_edits=True) if apart else nullcontext():
+            with apart.monitor.evaluation.averaged(keeps_edits=True, may_round=may_round) if apart else nullcontext():
                 yield
         finally:
             self._apart = apart
@@ -89,7 +89,7 @@ class _MeanAtEnd(TrainerCallback):
     def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         model = self.trainer._apart
         if model and not (args.load_best_model_at_end and state.best_model_checkpoint):  # which all have loaded
-            with self.trainer._mean():
+            with self.trainer._mean(may_round=False):
                 mean = {name: tensor.clone() for name, tensor in model.state_dict().items()}
             model.load_state_dict(mean)
         self.trainer._apart = None

@@ -27,6 +27,7 @@ from ..distributed.methods import ring_factor
 from ..distributed.options import GossipOptions
 from ..distributed.process_group import World, workers_may_change
 from ..distributed.stream_engine import StreamEngine
+from ..distributed.stream_mean import stream_means
 from ..distributed.topology import Topology, make_topology
 from ..distributed.transport import Exchange, MemoryExchange, count_machines
 from ..models.model import empty_batch
@@ -296,6 +297,9 @@ class Gossip(Parallel):
 
     def end_overlap(self) -> None:
         self.engine.end_overlap()
+
+    def _known_means(self) -> dict[int, Tensor]:
+        return stream_means(self.engine, not self.is_final(), self.weight_in_mean)
 
     def set_images_per_worker(self, images: Sequence[int]) -> None:
         super().set_images_per_worker(images)

@@ -7,10 +7,11 @@ __all__ = ['recalibrate_batchnorm', 'copy_of', 'copy_statistics', 'fix_batchnorm
 
 # %% ../../nbs/algorithms/strategy.ipynb #a379ce7c
 import os
-from collections.abc import Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager, nullcontext
 from copy import deepcopy
 from functools import partial
+from itertools import compress
 
 import torch
 import torch.distributed as dist
@@ -30,6 +31,7 @@ from ..distributed.collectives import consensus_distance as consensus_distance
 from ..distributed.compression import in_memory_order
 from ..distributed.devices import is_gpu
 from ..distributed.process_group import World, note_progress, workers_may_change
+from ..distributed.replicas import differing
 from ..models.loss import Criterion, cross_entropy_of
 from ..models.resnet50 import make_optimizer, make_scheduler, no_decay
 from ..released import Renamed
@@ -50,15 +52,20 @@ def recalibrate_batchnorm(
         measure_statistics(norms, (partial(model, images) for images in batches), average_)
 
 # %% ../../nbs/algorithms/strategy.ipynb #c4ba5be4
-def _mean_state(models: Sequence[nn.Module], weight: float) -> dict[str, Tensor]:
-    "The mean `state_dict` of all processes' replicas, in which this process has the given relative weight."
-    states = [model.state_dict() for model in models]
+def _mean_state(
+    models: Sequence[nn.Module],
+    weight: float,  # of this process, relative to the mean weight
+    known: dict[int, Tensor],  # means that need not be sent, by the parameter's `id`
+) -> dict[str, Tensor]:
+    "The mean `state_dict` of all processes' replicas."
+    given = {k: known[id(p)] for k, p in models[0].state_dict(keep_vars=True).items() if id(p) in known}
+    states = [{k: t for k, t in model.state_dict().items() if k not in given} for model in models]
     mean = {k: local_mean(s[k] for s in states) if t.is_floating_point() else t for k, t in states[0].items()}
     floating = [t for t in mean.values() if t.is_floating_point()]
-    if weight != 1:
+    if weight != 1 and floating:
         torch._foreach_mul_(floating, weight)
     average_(floating)
-    return mean
+    return mean | given
 
 # %% ../../nbs/algorithms/strategy.ipynb #0ed29d74
 def copy_of(model: nn.Module) -> nn.Module:
@@ -124,7 +131,9 @@ class Parallel(Renamed):
         self._accumulating = False  # inside `no_sync`
         self._exempt = no_decay(model)
         self._averaged: nn.Module | None = None
-        for tensor in model.state_dict().values():
+        self.is_final: Callable[[], bool] = lambda: True  # whether `averaged` has to be exact; set by the trainer
+        tensors = list(model.state_dict().values())
+        for tensor in compress(tensors, differing(tensors, None)):
             dist.broadcast(in_memory_order(tensor) if is_gpu(tensor.device) else tensor, 0)  # NCCL: not transposed
 
     @classmethod
@@ -284,9 +293,17 @@ class Parallel(Renamed):
         self.finish_pending()
         if self._averaged is None:
             self._averaged = copy_of(self.model)
-        self._averaged.load_state_dict(_mean_state(self.models, self.weight_in_mean))
+        self._averaged.load_state_dict(_mean_state(self.models, self.weight_in_mean, self._known_means()))
         recalibrate_batchnorm(self._averaged, batches)
         return self._averaged.eval()
+
+    def _known_means(self) -> dict[int, Tensor]:
+        "The means of parameters that the strategy averages more cheaply than by All-Reduce, by their `id`."
+        return {}
+
+    def consensus_distance(self) -> float:
+        "The workers' distance to their mean, relative to its norm. All workers must call it."
+        return consensus_distance(self.models, known=self._known_means())
 
     def take_statistics(self, model: nn.Module) -> None:
         "Copy a model's BatchNorm statistics to every worker in this process."

@@ -81,14 +81,19 @@ def local_mean(tensors: Iterable[Tensor]) -> Tensor:
 def consensus_distance(
     models: Sequence[nn.Module],  # this process's replicas: one, unless workers are simulated
     group: dist.ProcessGroup | None = None,  # None: all workers
+    known: Mapping[int, Tensor] | None = None,  # means of parameters, by `id`; used if it has all of them
 ) -> float:
     "Distance of the workers to their mean x, relative to its norm: sqrt(mean_i |x_i - x|^2) / |x|."
 
-    def vector(model: nn.Module) -> Tensor:
-        return torch.cat([p.detach().flatten().float() for p in trained_parameters(model)])
+    def vector(tensors: Iterable[Tensor]) -> Tensor:
+        return torch.cat([t.detach().flatten().float() for t in tensors])
 
-    average_([mean := local_mean(map(vector, models))], group)
-    average_([spread := local_mean((vector(model) - mean).square().sum() for model in models)], group)
+    replicas = list(map(trained_parameters, models))
+    if known and all(id(p) in known for p in replicas[0]):
+        mean = vector(known[id(p)] for p in replicas[0])
+    else:
+        average_([mean := local_mean(map(vector, replicas))], group)
+    average_([spread := local_mean((vector(weights) - mean).square().sum() for weights in replicas)], group)
     return (spread.sqrt() / mean.norm()).item()
 
 # %% ../../nbs/distributed/collectives.ipynb #a4844bf7

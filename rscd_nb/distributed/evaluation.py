@@ -12,6 +12,7 @@ from contextlib import contextmanager, suppress
 from typing import Any
 
 import torch
+from torch import Tensor
 from torch.distributed import DistError
 
 from rscd_nb.distributed.bucket import GossipBucket
@@ -20,6 +21,7 @@ from rscd_nb.distributed.engine import GossipEngine
 from rscd_nb.distributed.loaded_weights import LoadedWeights
 from rscd_nb.distributed.loop_check import GradientSharing
 from rscd_nb.distributed.replicas import checksum, shared_parameters, trained_parameters
+from rscd_nb.distributed.stream_mean import stream_means
 from rscd_nb.torch_patches import NextCall
 
 # %% ../../nbs/distributed/evaluation.ipynb #4ac4eb0c
@@ -62,6 +64,7 @@ class Evaluation:
         self,
         batches: Iterable[Any] | None = None,  # for BatchNorm
         keeps_edits: bool = False,  # whether tensors that are written inside, as by a callback, are not restored
+        may_round: bool = True,  # False for a final model; see `stream_means`
     ) -> Generator[None]:
         "Swap in the mean of all replicas, and restore this replica afterwards."
         engine = self._engine
@@ -77,8 +80,10 @@ class Evaluation:
                 with self._workers.communication(), engine.in_training_mode():
                     for bucket in engine.buckets:
                         bucket.wait()  # fp32 may be sending the weights themselves
+                        if engine.options.is_auto and not was_averaged:
+                            bucket.record_edits(is_training=False)
                     own = [t.clone() for t in tensors]
-                    self._workers.average([t.data for t in tensors])  # through `.data`, so that it is no edit
+                    self._average(tensors, may_round)
                     self.latest_inputs.measure(self._workers.average, batches)
                     sums = [checksum([t]) for t in tensors] if keeps_edits else []
                 yield
@@ -90,6 +95,14 @@ class Evaluation:
                             t.data.copy_(mine)
                     for bucket in engine.buckets:
                         bucket.read_weights()
+
+    def _average(self, tensors: list[Tensor], may_round: bool = True) -> None:
+        "Replace tensors by their mean. They are written through `.data`, so that it is no edit."
+        means = stream_means(self._engine, may_round)
+        self._workers.average([t.data for t in tensors if id(t) not in means])
+        for t in tensors:
+            if id(t) in means:
+                t.data.copy_(means[id(t)])
 
     @contextmanager
     def _unwatched(self) -> Generator[None]:
@@ -136,7 +149,7 @@ class Evaluation:
             self._model.finish_pending()
         (self._mix_and_keep if engine.mixing_keeps_mean else engine.mix_all)(engine.buckets)
         with engine.changing(engine.buckets, is_training=False):
-            self._workers.average([*weights, *self._buffers.to_average])
+            self._average([*weights, *self._buffers.to_average])
             self.latest_inputs.measure(self._workers.average)
             for bucket in engine.buckets:
                 bucket.read_weights()

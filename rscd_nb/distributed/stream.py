@@ -89,3 +89,11 @@ def mix_fragment(
         beta = schedule.outer_momentum or 0.0
         adaptive_step(anchor, momentum, gradient, variance, len(messages), beta)
     bucket.flat[at].sub_(fragment.sent).add_(anchor)
+
+# %% ../../nbs/distributed/stream.ipynb #a6b0bb7d
+class SavedMean(NamedTuple):
+    "The mean of all replicas of a bucket."
+
+    weights: Tensor  # flat, in host memory
+    checksums: list[int]  # of the parameters that each rank had
+    is_exact: bool

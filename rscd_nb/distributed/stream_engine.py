@@ -20,7 +20,7 @@ from rscd_nb.distributed.engine import GossipEngine
 from rscd_nb.distributed.fragment_format import Format
 from rscd_nb.distributed.pacer import Pacer
 from rscd_nb.distributed.schedule import STREAM_BITS, Schedule
-from rscd_nb.distributed.stream import Fragment, Position, mix_fragment
+from rscd_nb.distributed.stream import Fragment, Position, SavedMean, mix_fragment
 from rscd_nb.distributed.transport import Pending
 from rscd_nb.methods import suited_outer_step
 
@@ -34,6 +34,7 @@ class Stream:
     position: Position = Position()
     in_flight: list[Fragment] = field(default_factory=list)  # the oldest first
     sent_ahead: int = 0  # fragments of the coming steps that have left in a probe
+    mean: SavedMean | None = None  # of the latest evaluation
 
     @property
     def oldest(self) -> Pending | None:
@@ -56,7 +57,7 @@ class Stream:
 
     def load_state_dict(self, state: dict[str, Any], step: int, device: torch.device) -> None:
         "Resume after a step."
-        self.position, self.sent_ahead = Position(*state["position"]), state["sent_ahead"]
+        self.position, self.sent_ahead, self.mean = Position(*state["position"]), state["sent_ahead"], None
         self.least = Format(state["least"]) if "least" in state else Format.uniform(self.least.boundary(1, 1))
         self.in_flight = [Fragment.from_state(saved, device) for saved in state["in_flight"]]
         if self.pacer and state["pacer"]:

@@ -38,7 +38,9 @@ def restart(engine: GossipEngine, bucket: GossipBucket, edited: Sequence[int]) -
         engine.begin_exchanges(bucket)
     else:
         _forget(bucket, spans)
-    if bucket.stream:  # int2 has no code for "no change", so pruned weights would not stay zero
+    if bucket.stream:
+        bucket.stream.mean = None
+        # int2 has no code for "no change", so pruned weights would not stay zero
         for at in bucket.spans(k for k in edited if (places[k] == 0).sum() > _SPARSE * places[k].numel()):
             bucket.stream.least = bucket.stream.least.raised(at, "int4")
     for k in edited:

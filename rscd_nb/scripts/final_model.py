@@ -155,7 +155,7 @@ class FinalModels:
         counts, digests = zip(*gather((count, digest), group))
         if (rank := _replacing_rank(counts)) is None:
             is_loaded = all(counts) and all(other == digest for other in digests)  # BatchNorm's statistics, too
-            with gossip.averaged() if gossip and not is_loaded else nullcontext():
+            with gossip.monitor.evaluation.averaged(may_round=False) if gossip and not is_loaded else nullcontext():
                 return *_state_of(module, self._frozen[module]), None
         source = dist.get_global_rank(group, rank)
         sent: list[Any] = [_state_of(module, self._frozen[module]) if dist.get_rank() == source else None]
