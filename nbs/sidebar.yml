@@ -97,6 +97,8 @@ website:
           - distributed/stream_mean.ipynb
           - distributed/auto_schedule.ipynb
           - distributed/pacer.ipynb
+          - distributed/script_collectives.ipynb
+          - distributed/held_exchange.ipynb
           - distributed/link.ipynb
           - distributed/timing.ipynb
           - distributed/compression.ipynb

@@ -199,12 +199,31 @@ def wrap_collective(name: str, around: Callable) -> None:
     _wrap(import_module("torch.distributed"), name, around)
 
 
+def _caller(frame: Any) -> Any:
+    "The first frame that is not one of this module's wrappers."
+    while frame.f_globals.get("__name__") == __name__:
+        frame = frame.f_back
+    return frame
+
+
 def caller_of_collective(depth: int) -> tuple[str, str]:
     "Module and function that called a wrapped collective; `depth` frames lie between this call and the wrapper."
-    frame: Any = sys._getframe(depth + 1)
-    while (module := frame.f_globals.get("__name__", "")) == __name__:
-        frame = frame.f_back
-    return module, frame.f_code.co_name
+    frame = _caller(sys._getframe(depth + 1))
+    return frame.f_globals.get("__name__", ""), frame.f_code.co_name
+
+
+def watch_collectives(names: Iterable[str], context: Callable) -> None:
+    "Run these functions of `torch.distributed` inside `context(frame)`, where the frame is their caller's."
+    import torch
+
+    def around(collective: Callable, *args: Any, **kwargs: Any) -> Any:
+        if torch.compiler.is_compiling():
+            return collective(*args, **kwargs)
+        with context(_caller(sys._getframe())):
+            return collective(*args, **kwargs)
+
+    for name in names:
+        wrap_collective(name, around)
 
 
 def wrap_start_processes(around: Callable) -> None:

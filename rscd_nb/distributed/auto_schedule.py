@@ -56,6 +56,12 @@ def for_replicas(schedule: Schedule, replicas: int) -> Schedule:
     return schedule
 
 # %% ../../nbs/distributed/auto_schedule.ipynb #4650b25c
+def with_outer_step(schedule: Schedule) -> Schedule:
+    "The schedule itself if it has an outer step, or else a longer one that has."
+    compression = "int4" if schedule.compression == "int2" else schedule.compression
+    return schedule if schedule.has_outer_step else Schedule(18, schedule.overlap, compression, *default_outer_step(18))
+
+# %% ../../nbs/distributed/auto_schedule.ipynb #c3d29ae6
 class Measurement(NamedTuple):
     "The replicas' times over some steps, in seconds."
 
@@ -64,6 +70,12 @@ class Measurement(NamedTuple):
     byte_time: float  # of one byte in a probe; 0: there was none
     wait: float  # per step, on the replica that waits least: the others may be waiting for that one
     transit: float  # of a fragment, from the replica that starts it last
+    blocked: float = 0.0  # per step in the script's own collectives, on the replica that spends least there
+
+    @property
+    def is_blocked(self) -> bool:
+        "Whether the script's collectives take a noticeable part of a step."
+        return self.blocked > 0.05 * self.step
 
 # %% ../../nbs/distributed/auto_schedule.ipynb #14bb4b5f
 _WAITS, _STALLS = 0.04, 0.3  # waiting time, as a fraction of the compute time
@@ -99,7 +111,9 @@ class Controller:
         fragment = weights * STREAM_BITS[self.schedule.compression] / 8 / self.schedule.sync_every
         period, self.age, self.promised = measured.step + measured.wait, self.age + 1, self.promised * _FORGETTING
         probed = 1 / measured.byte_time if measured.byte_time else 0.0
-        if is_waiting and measured.transit > _LOAD * period and probed < 2 * fragment / period:  # the link is full
+        if measured.is_blocked:
+            bandwidth = min(probed or bandwidth, fragment / max(measured.transit - latency, 1e-6))
+        elif is_waiting and measured.transit > _LOAD * period and probed < 2 * fragment / period:  # the link is full
             bandwidth = fragment / period
             if self.age > _TRIAL:  # the link has changed since that probe
                 self.promised = 0.0

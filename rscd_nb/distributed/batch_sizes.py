@@ -6,7 +6,6 @@
 __all__ = []
 
 # %% ../../nbs/distributed/batch_sizes.ipynb #266a99bf
-import json
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
@@ -70,7 +69,7 @@ class BatchSizes:
             if sampler
             else {"all": None, "own": self._rows}
         )
-        workers.store.set(self._keys[workers.rank], json.dumps(mine))
+        workers.barrier.post(self._keys[workers.rank], mine)
         posts = workers.barrier.wait_for("backward()", self._keys) if sampler else []
         for rank, post in enumerate(posts):
             if post["all"] != posts[0]["all"]:
@@ -107,6 +106,5 @@ class BatchSizes:
 
     def observed(self) -> list[int] | None:
         "Return each rank's batch size: its sampler's, or else the length of its first input. None if one is unknown."
-        store = self._workers.store
-        sizes = [json.loads(post)["own"] for post in store.multi_get(self._keys)] if store.check(self._keys) else [None]
+        sizes = [post["own"] for post in self._workers.barrier.read(self._keys) or [{"own": None}]]
         return sizes if all(sizes) else None

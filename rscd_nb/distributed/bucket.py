@@ -95,6 +95,8 @@ class FlatParameters(FlatBucket):
     def _copied(self) -> dict[torch.dtype, list[int]]:
         "Indices of the parameters that do not share the memory of `flat`, by dtype."
         found = defaultdict(list)
+        if [p.data_ptr() for p in self.params] == self._pointers:  # the usual case, several times in each step
+            return found
         for k, (p, pointer) in enumerate(zip(self.params, self._pointers)):
             if p.data_ptr() != pointer and p.numel():
                 found[p.dtype].append(k)

@@ -8,16 +8,19 @@ __all__ = ['GossipDataParallel']
 # %% ../../nbs/distributed/data_parallel.ipynb #ce3a484f
 import os
 import sys
+import time
 from collections.abc import Generator, Iterable
 from contextlib import contextmanager, suppress
 from copy import deepcopy
 from dataclasses import replace
+from itertools import compress
 from multiprocessing.util import Finalize
 from numbers import Real
 from typing import Any, Literal, cast
 
 import torch
 import torch.distributed as dist
+from loguru import logger
 from torch import nn
 from torch.distributed.algorithms.join import Join, JoinHook
 
@@ -31,7 +34,7 @@ from .loop_monitor import LoopMonitor, WithoutBatches
 from .options import GossipOptions, check_ddp_arguments, check_module
 from .options import default_topology as default_topology
 from .process_group import keep_freed_memory
-from .replicas import shared_buffers, shared_parameters
+from .replicas import differing, shared_buffers, shared_parameters
 from .stream_engine import StreamEngine
 from .topology import Topology
 from .transport import Pending, whereabouts
@@ -57,6 +60,24 @@ def _option(name: str) -> Any:
         setattr(self.engine.options, name, value)
 
     return property(get, set_to)
+
+
+_SLOW_BROADCAST = 3.0  # seconds
+
+
+def _broadcast_start(workers: Workers, tensors: list[torch.Tensor]) -> None:
+    "Broadcast the initial tensors that differ between ranks, and say how to avoid that if it is slow."
+    sent = list(compress(tensors, differing(tensors, workers.process_group)))
+    began = time.monotonic()
+    for tensor in sent:
+        workers.broadcast(tensor)
+    if sent:
+        synchronize(workers.device)
+    if (seconds := time.monotonic() - began) > _SLOW_BROADCAST and workers.rank == 0:
+        logger.info(
+            f"broadcasting the initial weights took {seconds:.0f} s; nothing is sent if all ranks call "
+            "torch.manual_seed with one seed before they build the model"
+        )
 
 
 def _finish_exchanges(buckets: list[GossipBucket]) -> None:
@@ -225,7 +246,7 @@ class GossipDataParallel(DDPInterface):
         with workers.communication():
             workers.check_alike("GossipDataParallel(...)", alike)
             if init_sync:
-                workers.synchronize([*weights.values(), *buffers.values()])
+                _broadcast_start(workers, [*weights.values(), *buffers.values()])
             self.engine.join_machine(machines, are_equal=init_sync)
             self.engine.measure_link()
 
@@ -296,7 +317,7 @@ class GossipDataParallel(DDPInterface):
         """Swap in the mean of all replicas' weights and buffers, to evaluate or to save. All ranks must enter.
 
         The local replica is restored on exit. BatchNorm is recalibrated on `batches`, or else on the latest
-        training inputs."""
+        training inputs. With `sync_every="auto"` on a slow link, the replicas' differences are sent in fewer bits."""
         with self.monitor.evaluation.averaged(batches):
             yield self
 

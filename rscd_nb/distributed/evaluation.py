@@ -98,8 +98,8 @@ class Evaluation:
 
     def _average(self, tensors: list[Tensor], may_round: bool = True) -> None:
         "Replace tensors by their mean. They are written through `.data`, so that it is no edit."
-        means = stream_means(self._engine, may_round)
-        self._workers.average([t.data for t in tensors if id(t) not in means])
+        means = stream_means(self._engine, may_round, self._engine.batch_sizes.weight())
+        self._engine.average([t.data for t in tensors if id(t) not in means])
         for t in tensors:
             if id(t) in means:
                 t.data.copy_(means[id(t)])

@@ -58,13 +58,13 @@ def _probe(peer: int, size: int, device: torch.device, group: dist.ProcessGroup 
 
 def measure_link(
     ranks: Sequence[int],  # one global rank of each replica; at least two
-    weights: int,  # that are trained; the probe is about as large as they are in two bits
+    weights: int,  # that are trained; the probe is somewhat smaller than they are in two bits
     device: torch.device,
     group: dist.ProcessGroup | None = None,  # None: all workers
 ) -> Link:
     "Measure the link between replicas. All ranks of the group must call it, and get the same result."
     least = _LEAST_ON_NCCL if backend_for(device, group) == "nccl" else _PROBE_BYTES[0]
-    size, me, pairs = min(max(weights // 8, least), _PROBE_BYTES[1]), dist.get_rank(), _pairs(ranks)
+    size, me, pairs = min(max(weights // 12, least), _PROBE_BYTES[1]), dist.get_rank(), _pairs(ranks)
     times = torch.zeros(len(pairs), 2, 2, dtype=torch.float64, device=device)  # by pair, member and kind
     for k, pair in enumerate(pairs):
         if me in pair:

@@ -7,14 +7,15 @@ __all__ = []
 
 # %% ../../nbs/distributed/loop_check.ipynb #f1d3999c
 import gc
-import json
 import math
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from functools import cache
 from inspect import unwrap
 from statistics import median_high
+from threading import Thread
 from typing import Any
 from weakref import WeakSet
 
@@ -267,14 +268,30 @@ class Reports:
         self.has_ended = False  # True once a rank has run out of batches
         self.previous: int | None = None  # the backward pass of this rank's latest report
         self._has_warned = False
+        self._fetched: dict[int, list[Any] | None] = {}  # reports, by backward pass
+
+    def _keys(self, passes: int) -> list[str]:
+        return [f"backward/{passes}/{rank}" for rank in range(self._workers.size)]
+
+    def prefetch(self, passes: int) -> None:
+        "Start reading the latest reports in the background, halfway to the next."
+
+        def fetch(asked: int, fetched: dict[int, Any]) -> None:
+            with suppress(RuntimeError):  # `exchange` then asks again
+                fetched[asked] = barrier.read(self._keys(asked))
+
+        if self.previous and 2 * passes == 3 * self.previous and not self.has_ended:
+            barrier, self._fetched = self._workers.barrier, {}
+            Thread(target=fetch, args=(self.previous, self._fetched), name="reports").start()
 
     def exchange(self, passes: int, report: dict[str, Any], may_wait: bool) -> list[dict[str, Any]]:
         "Post a report. Return those of all ranks: the current ones if `may_wait`, else the previous ones, if any."
         workers, asked, self.previous = self._workers, passes if may_wait else self.previous, passes
-        workers.store.set(f"backward/{passes}/{workers.rank}", json.dumps(report))
+        workers.barrier.post(self._keys(passes)[workers.rank], report)
         if asked is None:
             return []
-        reports = workers.barrier.wait_for("backward()", [f"backward/{asked}/{rank}" for rank in range(workers.size)])
+        fetched = None if may_wait else self._fetched.get(asked)
+        reports = fetched or workers.barrier.wait_for("backward()", self._keys(asked))
         self.has_ended = None in reports
         if self.has_ended:
             return []
@@ -428,6 +445,8 @@ class GradientSharing:
         if _reports_after(self.passes):
             self._decide(self._check, self._hooks.params)
             self._buffers.exchange(self.passes, is_due=True)
+        elif not self.against:
+            self._reports.prefetch(self.passes)
         if self.are_averaged and self.reducer.mean:
             self.bytes_sent += self.reducer.mean.bytes
         self._buffers.broadcast() if self.are_averaged else self._buffers.note()

@@ -7,13 +7,14 @@ __all__ = []
 
 # %% ../../nbs/distributed/pacer.ipynb #f02a8ace
 import math
+from collections import Counter
+from collections.abc import Sequence
 from dataclasses import replace
 from statistics import fmean, median
 from typing import Any
 
 import torch
 from loguru import logger
-from torch import Tensor
 
 from rscd_nb.distributed.auto_schedule import (
     MAX_INTERVAL,
@@ -23,46 +24,79 @@ from rscd_nb.distributed.auto_schedule import (
     Measurement,
     choose_schedule,
     for_replicas,
+    with_outer_step,
 )
+from rscd_nb.distributed.bucket import GossipBucket
 from rscd_nb.distributed.link import LinkMeter
 from rscd_nb.distributed.schedule import Schedule
+from rscd_nb.distributed.script_collectives import CollectiveTimer, Site
+from rscd_nb.distributed.speed_advisor import SpeedAdvisor
 from rscd_nb.distributed.timing import StepMeter
 from rscd_nb.distributed.topology import make_topology
 from rscd_nb.distributed.transport import Pending
 from rscd_nb.distributed.workers import Workers
 
 # %% ../../nbs/distributed/pacer.ipynb #5fa8bb74
-def _summarize(computing: list[float], waiting: list[float], transits: list[float], byte_time: float) -> Measurement:
+def _usual(seconds: Sequence[float]) -> float:
+    "The mean, with the second longest time in place of the longest."
+    *others, _ = sorted(seconds)
+    return fmean([*others, others[-1]])
+
+
+def _summarize(
+    busy: list[float],  # seconds of each step that did not wait for fragments
+    waiting: list[float],
+    blocked: list[float],  # the part of `busy` that was spent in the script's collectives
+    transits: list[float],
+    byte_time: float,
+    is_first: bool = False,
+) -> Measurement:
     "The measurement of one replica."
+    computing = sorted(max(total - lost, 1e-6) for total, lost in zip(busy, blocked))
+    computing = computing[: (len(computing) + 1) // 2] if is_first else computing
     typical = median(computing)
     step = fmean(seconds for seconds in computing if seconds <= 2 * typical)
     jitter = 1.48 * median(abs(seconds - typical) for seconds in computing)  # a robust standard deviation
     transit = sorted(transits)[len(transits) * 2 // 3] if transits else math.inf
-    *waits, _ = sorted(waiting)
-    return Measurement(step, jitter, byte_time, fmean([*waits, waits[-1]]), transit)
+    return Measurement(step, jitter, byte_time, _usual(waiting), transit, _usual(blocked))
 
 
-def _combine(reports: list[Tensor]) -> Measurement:
+def _combine(replicas: list[Measurement]) -> Measurement:
     "The measurement of all replicas."
-    step, jitter, byte_time, wait, transit = zip(*torch.stack(reports).tolist())
-    return Measurement(
-        max(step), max(jitter), max(byte_time), min(wait), min(filter(math.isfinite, transit), default=0)
-    )
+    step, jitter, byte_time, wait, transit, blocked = zip(*replicas)
+    transit = min(filter(math.isfinite, transit), default=0)
+    return Measurement(max(step), max(jitter), max(byte_time), min(wait), transit, min(blocked))
 
 # %% ../../nbs/distributed/pacer.ipynb #26453e42
 _FIRST_WINDOW, _WINDOW, _PROBE_EVERY = 7, 16, 64  # steps
-_TYPICAL_STEP = 0.1  # seconds
+_TYPICAL_STEP = 0.05  # seconds; a guess that is too long would make training wait
+_PATIENCE = 3  # windows
+_named: set[Site] = set()  # by any pacer of this process
 
 
 class Pacer:
     "Keeps the schedule of one stream. All workers call its methods in the same steps."
 
-    def __init__(self, workers: Workers, weights: int, compression: str):
-        self._workers, self._exchange = workers, workers.open_exchange(make_topology("complete", workers.models), 1)
+    def __init__(
+        self,
+        workers: Workers,
+        bucket: GossipBucket,  # whose transport also carries the reports of two replicas
+        advisor: SpeedAdvisor,
+        weights: int,  # sent per interval, counted in `compression`
+        compression: str,  # with the fewest bits that it may choose
+        needs_outer_step: bool = False,
+    ) -> None:
+        self._workers, self._exchange = workers, bucket.exchange
+        if workers.models > 2:  # the bucket's topology may have no group of all replicas
+            self._exchange = workers.open_exchange(make_topology("complete", workers.models), 1)
+        self.label = ""  # tells a model's later streams from its first in the log
         self.history: list[dict[str, Any]] = []  # each schedule, with its first step and its conditions
         self.report: Pending | None = None  # the replicas' times, in flight
         self._read_in = self._probed_in = 0  # steps
-        self._has_warned = False
+        self._advisor, self._needs_outer_step, self._has_warned = advisor, needs_outer_step, False
+        self.is_blocked = False  # whether the script's collectives took a noticeable time in the latest window
+        self._collectives, self._blocked_windows = CollectiveTimer(workers.device), 0
+        self._costliest: Site | None = None  # of those collectives
         self.link = LinkMeter(workers.device, workers.process_group)
         self._begin_window(0)
         assert workers.link
@@ -72,53 +106,79 @@ class Pacer:
     @property
     def schedule(self) -> Schedule:
         "The schedule in force."
-        return for_replicas(self.controller.schedule, self._workers.models)
+        schedule = for_replicas(self.controller.schedule, self._workers.models)
+        return with_outer_step(schedule) if self._needs_outer_step else schedule
 
     def _begin_window(self, step: int) -> None:
         self.steps, self._begins_in = StepMeter(self._workers.device), step
         self.link.clear()
+        self._collectives.clear()
+
+    def _measure(self, step: int) -> Measurement:
+        "End a window, and return this replica's times."
+        times, sites = self.steps.read(wait=True), self._collectives.read()
+        blocked, (transits, byte_time) = [float(seconds.total()) for seconds in sites], self.link.read(step)
+        usual = sum(sorted(sites, key=Counter.total)[:-1], Counter[Site]())
+        self._costliest = usual.most_common(1)[0][0] if usual else None
+        self.steps = StepMeter(self._workers.device)
+        self._collectives.clear()
+        return _summarize(*times, blocked, transits, byte_time, is_first=not self.history)
 
     def _share(self, measured: Measurement) -> Pending:
         report = torch.tensor(measured, dtype=torch.float64, device=self._workers.device)
         if self._workers.machine:
             self._workers.machine.pass_on(report)
-        return self._exchange.start(report, tuple(range(self._workers.models)))
+        return self._exchange.enqueue(report, tuple(range(self._workers.models)))
 
     def should_probe(self, step: int) -> bool:
         "Whether the fragments of this step are to be a probe."
         is_due = step - self._probed_in >= (_WINDOW if self.controller.has_waited else _PROBE_EVERY)
-        if is_due := is_due and step > self._begins_in:
+        if is_due := is_due and step > self._begins_in and not self.is_blocked:
             self._probed_in = step
         return is_due
 
-    def end_step(self, step: int, weights: int) -> None:
-        "Count a step; read the replicas' times, or send this one's, if that is due."
+    def end_step(self, step: int, weights: int, backlog: int = 0) -> None:
+        "Count a step; read the replicas' times, or send this one's behind `backlog` fragments, if that is due."
         if step <= self._begins_in:
             self._begin_window(self._begins_in)
         self.steps.end_step()
+        self._collectives.end_step()
         if self.report and step >= self._read_in:
             self.report.wait()
-            measured, self.report = _combine(self.report.messages), None
-            self._decide(measured, step, weights)
+            replicas, self.report = [Measurement(*row) for row in torch.stack(self.report.messages).tolist()], None
+            self._advisor.update([one.step for one in replicas], [one.wait for one in replicas])
+            self._decide(_combine(replicas), step, weights)
         elif not self.report and self.steps.steps >= (_WINDOW if self.history else _FIRST_WINDOW):
-            self.report = self._share(_summarize(*self.steps.read(wait=True), *self.link.read(step)))
-            self._read_in = step + 1 + min(self.controller.schedule.overlap * self._workers.models, 4 * _WINDOW)
-            self.steps = StepMeter(self._workers.device)
+            self.report = self._share(self._measure(step))
+            self._read_in = (
+                step + 1 + backlog + min(self.controller.schedule.overlap * self._workers.models, 4 * _WINDOW)
+            )
 
     def _decide(self, measured: Measurement, step: int, weights: int) -> None:
-        controller, before = self.controller, self.controller.schedule
+        controller, before, self.is_blocked = self.controller, self.schedule, measured.is_blocked
+        if self.is_blocked and self._workers.link:
+            measured = measured._replace(byte_time=1 / self._workers.link.bandwidth)
+        self._name_collective(measured)
         if self.history:
             controller.update(measured, weights)
         else:
             controller.conditions = replace(controller.conditions, step=measured.step, jitter=measured.jitter)
             controller.schedule = choose_schedule(controller.conditions, weights, controller.compression)
-        if controller.schedule != before or not self.history:
+        if self.schedule != before or not self.history:
             self._begin_window(step + before.overlap + 1)
             self.history.append(_entry(step, self.schedule, controller.conditions))
-            self._log("INFO", _CHOICE.format(schedule=self.schedule, **self.history[-1]))
-        elif _is_capped(controller, measured) and not self._has_warned:
+            self._log("INFO", _CHOICE.format(label=self.label, schedule=self.schedule, **self.history[-1]))
+        elif _is_capped(controller, measured) and not (self._has_warned or self.label):
             self._has_warned = True
             self._log("WARNING", _CAPPED.format(100 * measured.wait / (measured.wait + measured.step)))
+
+    def _name_collective(self, measured: Measurement) -> None:
+        "Warn once if the script's collectives have taken over a tenth of the time in some windows in a row."
+        share = measured.blocked / (measured.step + measured.wait + measured.blocked)
+        self._blocked_windows = self._blocked_windows + 1 if share > 0.1 else 0
+        if self._blocked_windows >= _PATIENCE and self._costliest and self._costliest not in _named:
+            _named.add(self._costliest)
+            self._log("WARNING", _BLOCKED.format(100 * share, *self._costliest))
 
     def _log(self, level: str, line: str) -> None:
         if self._workers.rank == 0:
@@ -136,17 +196,19 @@ class Pacer:
 
     def close(self) -> None:
         "Leave the process groups. All workers call it together."
-        self._exchange.close()
+        if self._workers.models > 2:
+            self._exchange.close()
 
 # %% ../../nbs/distributed/pacer.ipynb #825e1141
 _CHOICE = (
-    "automatic schedule from step {step}: {schedule} "
+    "automatic schedule{label} from step {step}: {schedule} "
     "({step_ms:.0f} ms per step, {mbit:,.1f} Mbit/s, {latency_ms:.0f} ms latency per exchange)"
 )
 _CAPPED = (
     f"training waits for the link {{:.0f}} % of the time, because the automatic schedule stays within sync_every="
     f"{MAX_INTERVAL} and overlap={MAX_OVERLAP} to preserve accuracy; a larger batch or gradient accumulation helps"
 )
+_BLOCKED = "training waits {:.0f} % of the time for the script's own collectives, mostly at {}; {}"
 
 
 def _entry(step: int, schedule: Schedule, now: Conditions) -> dict[str, Any]:

@@ -7,7 +7,9 @@ __all__ = []
 
 # %% ../../nbs/distributed/stream_engine.ipynb #42b6b419
 from collections.abc import Iterable, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 import torch
@@ -18,6 +20,7 @@ from rscd_nb.distributed.bucket import GossipBucket
 from rscd_nb.distributed.compression import BLOCK
 from rscd_nb.distributed.engine import GossipEngine
 from rscd_nb.distributed.fragment_format import Format
+from rscd_nb.distributed.held_exchange import HeldExchange
 from rscd_nb.distributed.pacer import Pacer
 from rscd_nb.distributed.schedule import STREAM_BITS, Schedule
 from rscd_nb.distributed.stream import Fragment, Position, SavedMean, mix_fragment
@@ -40,6 +43,11 @@ class Stream:
     def oldest(self) -> Pending | None:
         "The exchange that is mixed next."
         return self.in_flight[0].pending if self.in_flight else None
+
+    def release(self) -> None:
+        "Send the fragment that was held back, if there is one."
+        if self.in_flight and isinstance(held := self.in_flight[-1].pending, HeldExchange):
+            held.release()
 
     def exchanges(self) -> list[Pending | None]:
         "Return all exchanges in flight."
@@ -68,6 +76,7 @@ class StreamEngine(GossipEngine):
     "Sends a fragment in every step, and mixes it `overlap` steps later."
 
     mixing_keeps_mean = False
+    needs_outer_step = False  # True for optimizers without a noise correction
     noise_budget = 2**14
 
     def check_compression(self) -> None:  # raises UserError
@@ -86,7 +95,10 @@ class StreamEngine(GossipEngine):
             bucket.memory["anchor"] = start.clone()
         pacer = bucket.stream.pacer if bucket.stream else None
         if not pacer and self.options.is_auto and self.workers.models > 1:
-            pacer = Pacer(self.workers, self.load, self.options.compression)
+            pacer = Pacer(
+                self.workers, bucket, self.speed_advisor, self.load, self.options.compression, self.needs_outer_step
+            )
+            pacer.label = "" if bucket in self.buckets[:1] else f" of {bucket.names[0]} and others"
         bucket.stream, bucket.pending = Stream(Format.needed_by(self.module, bucket.params), pacer), None
 
     @property
@@ -106,9 +118,12 @@ class StreamEngine(GossipEngine):
         return super().corrects_noise and not any(self.schedule_of(bucket).has_outer_step for bucket in self.buckets)
 
     @property
+    def _pacers(self) -> list[Pacer]:
+        return [bucket.stream.pacer for bucket in self.buckets if bucket.stream and bucket.stream.pacer]
+
+    @property
     def schedules(self) -> list[dict[str, Any]]:
-        pacers = [bucket.stream.pacer for bucket in self.buckets if bucket.stream.pacer]
-        return sorted((entry for pacer in pacers for entry in pacer.history), key=lambda entry: entry["step"])
+        return sorted((entry for pacer in self._pacers for entry in pacer.history), key=lambda entry: entry["step"])
 
     def is_due(self, bucket: GossipBucket) -> bool:
         return self.workers.models > 1
@@ -118,8 +133,9 @@ class StreamEngine(GossipEngine):
         stream: Stream = bucket.stream
         if not self.algorithm.is_due(bucket):
             return
+        stream.release()
         if stream.pacer:
-            stream.pacer.end_step(bucket.steps, self.load)
+            stream.pacer.end_step(bucket.steps, self.load, stream.sent_ahead)
         bucket.read_weights()
         if stream.sent_ahead:
             stream.sent_ahead -= 1
@@ -164,11 +180,11 @@ class StreamEngine(GossipEngine):
         forms = [stream.least.at_least(schedule.compression).of(at) for at, _ in parts]
         encoded = [form.encode(*(t[at] for t in tensors)) for (at, _), form in zip(parts, forms)]
         for (at, due), form, (message, sent) in zip(parts, forms, encoded):
-            pending = bucket.exchange.enqueue(message, group)
-            if stream.pacer:
-                stream.pacer.link.watch(pending, due, is_probe=len(parts) > 1)
+            enqueue = partial(_enqueue, bucket.exchange, message, group, stream.pacer, due, len(parts) > 1)
+            is_held = stream.pacer and stream.pacer.is_blocked and not bucket.exchange.enqueues_by_nccl
+            pending = HeldExchange(enqueue, group, self.workers.device) if is_held else enqueue()
             stream.in_flight.append(Fragment(at, sent, pending, due, schedule, form))
-            self.bytes_sent += pending.bytes
+            self.bytes_sent += message.nbytes * (len(group) - 1)
         bucket.pending = stream.oldest
 
     def mix(self, bucket: GossipBucket) -> None:
@@ -179,15 +195,22 @@ class StreamEngine(GossipEngine):
     def _mix_oldest(self, bucket: GossipBucket) -> None:
         stream: Stream = bucket.stream
         group = stream.in_flight[0].pending.group
-        with stream.pacer.steps.waiting() if stream.pacer else self.advisor.waiting():
+        with ExitStack() as waiting:  # all streams share the link
+            for meter in [pacer.steps for pacer in self._pacers] or [self.advisor]:
+                waiting.enter_context(meter.waiting())
             stream.in_flight[0].pending.wait()
-        shares = [(2 - bucket.mixing_weight(group, member)) / len(group) for member in group]
+        shares = self.shares(bucket, group)
         bucket.read_weights()
         fragment, me = stream.in_flight.pop(0), group.index(self.workers.model_rank)
         with bucket.without_outer_step(fragment.span, lambda: _move_to_mean(fragment, shares, me)):
             mix_fragment(bucket, fragment, shares)
         bucket.write_weights()
         bucket.pending = stream.oldest
+
+    def before_forward(self, is_compiled: bool = False) -> bool:
+        for bucket in self.buckets:
+            bucket.stream.release()
+        return super().before_forward(is_compiled)
 
     def arriving(self) -> list[GossipBucket]:
         return [bucket for bucket in self.buckets if _has_due(bucket) and not bucket.is_sent_late]
@@ -204,6 +227,14 @@ class StreamEngine(GossipEngine):
     def end_overlap(self) -> None:
         for bucket in self.buckets:
             bucket.stream.in_flight = [fragment._replace(due=0) for fragment in bucket.stream.in_flight]
+
+
+def _enqueue(
+    exchange: Any, message: Tensor, group: tuple[int, ...], pacer: Pacer | None, due: int, is_probe: bool
+) -> Pending:
+    pending = exchange.enqueue(message, group)
+    is_timed = is_probe or due % 3 == 0  # a sample is enough, and timing costs a thread
+    return pacer.link.watch(pending, due, is_probe) if pacer and is_timed else pending
 
 
 def _move_to_mean(fragment: Fragment, shares: Sequence[float], me: int) -> Tensor:

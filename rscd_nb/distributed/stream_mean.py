@@ -68,7 +68,7 @@ def _mean_of_many(bucket: GossipBucket, shares: Sequence[float], me: int) -> Ten
     return change.view(-1)[:size].add_(base)
 
 # %% ../../nbs/distributed/stream_mean.ipynb #2a67f2e6
-_SLOW = 8  # steps for which the weights in fp32 occupy a slow link
+_SLOW = 0.25  # seconds; a link is slow if the weights in fp32 take longer than this, and than a step
 _RECENT = 3  # steps; on a GPU, an edit is noticed two steps late
 
 
@@ -84,7 +84,7 @@ class _Report(NamedTuple):
     def of(cls, bucket: GossipBucket) -> "_Report":
         recent = {k for k, step in bucket.edits.edited_in.items() if step >= bucket.steps - _RECENT}
         now = bucket.stream.pacer.controller.conditions
-        is_slow = now.transfer(len(bucket.flat), "fp32") > _SLOW * now.step
+        is_slow = now.transfer(len(bucket.flat), "fp32") > max(_SLOW, now.step)
         is_slow &= all(p.dtype != torch.float64 for p in bucket.params)
         progress = bucket.steps, len(bucket.stream.in_flight)
         return cls(checksum(bucket.params), progress, {*recent, *bucket.edits.plain}, is_slow)

@@ -6,6 +6,7 @@
 __all__ = []
 
 # %% ../../nbs/distributed/workers.ipynb #f07cb4a8
+import hashlib
 import json
 import time
 from collections import Counter
@@ -31,33 +32,51 @@ from .topology import Topology
 from .transport import Exchange, Machine, MachineExchange, MemoryExchange, backend_for, count_workers
 
 # %% ../../nbs/distributed/workers.ipynb #13fb442b
+_ABSENT = "?"  # no JSON; `compare_set` returns it for a missing key, without setting that
+_KEPT = 8  # meetings whose keys stay in the store, so that those at the start of a training delete none
+
+
 class Barrier:
     "A barrier that checks that all ranks make the same call, and names the missing ranks when it times out."
 
     def __init__(self, store: dist.Store, group_store: dist.Store, world: World, timeout: float) -> None:
         self._store, self._group_store, self._world, self._timeout = store, group_store, world, timeout
         self._meetings = 0
+        self._posted: dict[str, str] = {}  # this rank's latest keys
 
     def meet(self, call: str, mine: Any, meanwhile: Callable[[], None] | None) -> list[Any]:
         "Post `mine`, run `meanwhile`, and wait for the values of all ranks."
         self._meetings += 1
         keys = [f"meeting-{self._meetings}/{rank}" for rank in range(self._world.size)]
-        self._store.set(keys[self._world.rank], json.dumps([call, mine]))
+        self.post(keys[self._world.rank], [call, mine])
         if meanwhile:
             meanwhile()
         calls, values = zip(*self.wait_for(call, keys))
-        self._store.delete_key(f"meeting-{self._meetings - 1}/{self._world.rank}")  # all ranks have read it
+        if self._meetings > _KEPT:
+            self._store.delete_key(f"meeting-{self._meetings - _KEPT}/{self._world.rank}")
         for rank, other in enumerate(calls):
             if other != calls[0]:
                 where = f"worker 0 called {calls[0]}, but worker {rank} called {other}"
                 raise UserError(f"{where}; all workers must make these calls in the same order.")
         return list(values)
 
+    def post(self, key: str, value: Any) -> None:
+        "Set this rank's key for `wait_for`."
+        self._posted = dict(list(self._posted.items())[-_KEPT:]) | {key: json.dumps(value)}
+        self._store.set(key, self._posted[key])
+
+    def read(self, keys: list[str]) -> list[Any] | None:
+        "Return the decoded JSON values of keys, or None if one is not set."
+        if len(keys) > 2:
+            return list(map(json.loads, self._store.multi_get(keys))) if self._store.check(keys) else None
+        values = [self._posted.get(key) or self._store.compare_set(key, _ABSENT, _ABSENT).decode() for key in keys]
+        return None if _ABSENT in values else list(map(json.loads, values))
+
     def wait_for(self, call: str, keys: list[str]) -> list[Any]:
         "Wait until each rank has set its key, and return the decoded JSON values."
         wait, pause = split_timeout(self._timeout)[0].total_seconds(), 0.0005
         end = time.monotonic() + wait
-        while not self._store.check(keys):
+        while (values := self.read(keys)) is None:
             if time.monotonic() > end:
                 missing = [str(rank) for rank, key in enumerate(keys) if not self._store.check([key])]
                 message = (
@@ -69,7 +88,7 @@ class Barrier:
                 raise PeerSilent(message)
             time.sleep(pause)
             pause = min(2 * pause, 0.05)
-        return [json.loads(value) for value in self._store.multi_get(keys)]
+        return values
 
 # %% ../../nbs/distributed/workers.ipynb #1b2bbb5e
 class RollCall:
@@ -251,8 +270,8 @@ class Workers:
 
     def check_alike(self, call: str, mine: dict[str, Any] | str) -> None:
         "Raise `UserError` on all ranks if their settings differ, or if one passes an error message instead."
-        self.meet(call)
-        workers = gather(mine, self.process_group)
+        digests = self.meet(call, hashlib.sha256(repr(mine).encode(errors="replace")).hexdigest())
+        workers = [mine] if len(set(digests)) == 1 else gather(mine, self.process_group)
         for found in workers:
             if isinstance(found, str):
                 raise UserError(found)

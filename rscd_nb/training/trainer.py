@@ -6,15 +6,17 @@
 __all__ = []
 
 # %% ../../nbs/training/trainer.ipynb #78984fdb
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
+from functools import partial
+from weakref import ref
 
 import torch
 import torch.distributed as dist
 from loguru import logger
 from torch import Tensor, nn
 
-from ..algorithms.strategy import Parallel, consensus_distance, fix_batchnorm
+from ..algorithms.strategy import Parallel, fix_batchnorm
 from ..core import UserError
 from ..data.pipeline import partition
 from ..distributed.process_group import raise_on_all_ranks
@@ -92,6 +94,11 @@ def _log_epoch(line: dict) -> None:
     logger.info(text + ", lr {lr:.1e}" + throughput, **line)
 
 # %% ../../nbs/training/trainer.ipynb #e1068838
+def _is_final(trainer: Callable[[], "Trainer | None"]) -> bool:
+    "Whether the averaged model has to be exact. The strategy refers to its trainer weakly."
+    return (alive := trainer()) is None or alive.is_done()
+
+
 class Trainer:
     "The state of a connected run, restored from its newest checkpoint. All workers call its methods together."
 
@@ -99,6 +106,7 @@ class Trainer:
         self.run, self.parallel, self.cfg = run, parallel, run.cfg.train
         self.state = resume(run.folder, parallel, run.plan.data)
         self.progress = self.state.progress
+        parallel.is_final = partial(_is_final, ref(self))
         self._has_warned = False  # of a slow loader
         self._scored: nn.Module | None = None  # the model of the last validation
         self._epoch_starts: list[tuple[int, int]] = []  # epochs and steps
@@ -153,9 +161,7 @@ class Trainer:
         seconds = None if self.cfg.simulate else progress.train_seconds + progress.seconds
         epoch = progress.epochs + (round(progress.batches / run.plan.steps_per_epoch, 3) if progress.batches else 0)
         line = dict(epoch=epoch, step=parallel.steps, train_seconds=seconds, **metrics)
-        line |= dict(
-            consensus=consensus_distance(parallel.models), lr=parallel.lr, bytes_sent=round(parallel.bytes_sent)
-        )
+        line |= dict(consensus=parallel.consensus_distance(), lr=parallel.lr, bytes_sent=round(parallel.bytes_sent))
         self.history.append(line)
         self._scored = model
         with raise_on_all_ranks():
