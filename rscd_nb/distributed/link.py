@@ -102,9 +102,10 @@ class LinkMeter:
 
     def read(self, step: int) -> tuple[list[float], float]:
         "The seconds of the transfers that have ended since the last call, and those of a byte in a probe, or 0."
-        ended = [timer.times(wait=True) for due, timer in self._transfers if due <= step]
+        ended = [timer.times(wait=True) for due, timer in self._transfers if due <= step and len(timer) == 2]
         self._transfers, byte_time = [one for one in self._transfers if one[0] > step], 0.0
         while len(self._probe) > 1 and self._probe[1][0] <= step:
             (_, first, _), (_, second, size), *self._probe = self._probe
-            byte_time = max(second.times(wait=True)[-1] - first.times(wait=True)[-1], 1e-6) / size
+            if len(first) == len(second) == 2:  # else a subclass has put off mixing, and they are still in flight
+                byte_time = max(second.times(wait=True)[-1] - first.times(wait=True)[-1], 1e-6) / size
         return [times[-1] - times[0] for times in ended], byte_time
