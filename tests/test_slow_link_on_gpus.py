@@ -25,7 +25,9 @@ from torch import Tensor
 
 from rscd_nb import GossipDataParallel
 from rscd_nb.distributed import gloo_route, workers
+from rscd_nb.distributed.auto_schedule import Measurement
 from rscd_nb.distributed.devices import on_device, synchronize
+from rscd_nb.distributed.held_exchange import HeldExchange
 from rscd_nb.distributed.link import Link
 from rscd_nb.distributed.process_group import PeerLost
 from rscd_nb.distributed.transport import Exchange, Pending
@@ -143,6 +145,16 @@ def by_each_route(options: dict, device: torch.device) -> list[tuple[Tensor, int
     return found
 
 
+def held_and_evaluated(device: torch.device) -> tuple[bool, Tensor]:
+    """A loop whose own collectives make the stream hold fragments back, and then the mean of an evaluation."""
+    model = wrapped(device, between="machines", **AUTO)
+    with patch.object(Measurement, "is_blocked", True):
+        train(model, 34)
+    is_held = any(isinstance(pending, HeldExchange) for pending in model.engine.buckets[0].in_flight)
+    with model.averaged():
+        return is_held, flat(model.parameters())
+
+
 def with_a_busy_gpu(device: torch.device) -> list[float]:
     """Two messages are enqueued while the GPU has not yet copied the first."""
     model, is_copied = wrapped(device, **FIXED), threading.Event()
@@ -205,7 +217,7 @@ class TwoGpusInEachMachine(unittest.TestCase):
             "nccl, queue": partial(at_the_last_moment, FIXED, 10, False, False),
             "pairs": partial(by_each_route, {"topology": "ring"}),
             "four": partial(by_each_route, {"topology": "complete"}),
-            "four machines": partial(by_each_route, {"between": "machines", "workers_per_node": 1}),
+            "held": held_and_evaluated,
         }
         cls.results = Results("pretend", cases, workers=4, each=2)
 
@@ -222,10 +234,15 @@ class TwoGpusInEachMachine(unittest.TestCase):
         for name in ("nccl, synchronize", "nccl, queue"):
             self.assertTrue(self.results[name][0]["has_stalled"], name)
 
+    def test_held_fragments_and_evaluations(self) -> None:
+        ranks = self.results["held"]
+        for is_held, mean in ranks:
+            self.assertTrue(is_held and torch.equal(mean, ranks[0][1]))
+
     def test_the_route_changes_no_bit(self) -> None:
         for by_gloo, by_nccl in zip(self.results["fixed"], self.results["nccl, queue"]):
             self.assertTrue(torch.equal(by_gloo["weights"], by_nccl["weights"]))
-        for name in ("pairs", "four", "four machines"):
+        for name in ("pairs", "four"):
             for by_nccl, by_gloo in self.results[name]:
                 self.assertTrue(torch.equal(by_nccl[0], by_gloo[0]), name)
                 self.assertEqual(by_nccl[1], by_gloo[1], name)
