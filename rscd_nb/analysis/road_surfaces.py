@@ -10,6 +10,7 @@ import math
 
 import matplotlib.pyplot as plt
 import pandas as pd
+from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.ticker import LogLocator
 
@@ -242,28 +243,50 @@ def runs_on_link(
     return study_runs([run for run in runs if _label(run) != STREAM or wanted.items() <= run.rule.items()], "resnet50")
 
 # %% ../../nbs/analysis/road_surfaces.ipynb #c5ee6dce
-def times_to_accuracy(
+def accuracy_curves(
     runs: list[Run],  # of any settings; those of ResNet-50 with IID data are compared
     bench: dict,  # as for `measured_steps`
-    target: float | None = None,  # top-1 in percent; by default the highest that every run reaches
-) -> pd.DataFrame:  # indexed by mbit, label and seed; has target, seconds, and the final top1
-    "Steps to the target, interpolated between evaluations, times the measured step time."
-    runs, step, trained = [run for run in runs if _condition(run) == (math.inf, False)], measured_steps(bench), {}
+) -> pd.DataFrame:  # a row per validation: mbit, label, seed, step, seconds, top1, top5
+    "Accuracy against training time on each link of the benchmark, beginning with a guess at time zero."
+    runs, step = [run for run in runs if _condition(run) == (math.inf, False)], measured_steps(bench)
+    rows = []
     for mbit in step.columns:
         schedule = chosen_schedule(bench, mbit)
-        for run in runs_on_link(runs, schedule):
-            trained[mbit, _label(run), run.seed] = run
-            if _label(run) == MACHINES and schedule["sync_every"] == schedule["overlap"] == 1:
-                trained[mbit, STREAM, run.seed] = run
+        on_link = runs_on_link(runs, schedule)
+        trained = {(_label(run), run.seed): run for run in on_link}
+        if schedule["sync_every"] == schedule["overlap"] == 1:
+            trained |= {(STREAM, seed): run for (label, seed), run in trained.items() if label == MACHINES}
+        for (label, seed), run in trained.items():
+            guess = {"step": 0, "top1": 100 / len(run.setting.classes), "top5": 500 / len(run.setting.classes)}
+            for line in [guess, *run.scores]:
+                seconds = line["step"] * step[mbit][label]
+                rows.append((mbit, label, seed, line["step"], seconds, line["top1"], line["top5"]))
+    return pd.DataFrame(rows, columns=["mbit", "label", "seed", "step", "seconds", "top1", "top5"])
+
+# %% ../../nbs/analysis/road_surfaces.ipynb #b3703204
+TARGET_FRACTION = 0.95
+
+
+def times_to_accuracy(
+    curves: pd.DataFrame,  # by `accuracy_curves`
+    target: float | None = None,  # top-1 in percent; by default by the rule above, rounded down
+) -> pd.DataFrame:  # indexed by mbit, label and seed; has target, seconds, reached, and the final top1 and top5
+    "Time to the target, interpolated between validations."
+    by_run = curves.groupby(["mbit", "label", "seed"])
+    final = by_run[["seconds", "top1", "top5"]].last()
     if target is None:
-        target = int(min(max(line["top1"] for line in run.scores) for run in trained.values()))
-    rows = []
-    for (mbit, label, seed), run in trained.items():
-        curve = [(line["step"], line["top1"]) for line in run.scores]
-        steps = time_to_target(curve, target, start=(0, 100 / len(run.setting.classes)))
-        rows.append((mbit, label, seed, target, steps * step[mbit][label], run.top1))
-    index = ["mbit", "label", "seed"]
-    return pd.DataFrame(rows, columns=[*index, "target", "seconds", "top1"]).set_index(index).sort_index()
+        target = math.floor(TARGET_FRACTION * final["top1"][:, ALLREDUCE].median())
+    points_of = (run[["seconds", "top1"]].to_numpy() for _, run in by_run)
+    seconds = pd.Series([time_to_target(xy, target, start=tuple(xy[0])) for xy in points_of], index=final.index)
+    return final.assign(target=target, reached=seconds.notna(), seconds=seconds.fillna(final["seconds"]))
+
+
+def mean_time_text(
+    times: pd.DataFrame,  # of one method on one link, by `times_to_accuracy`
+) -> str:
+    "Mean seconds to the target, marked as a lower bound if a run missed it."
+    mean = times["seconds"].mean()
+    return "≥ " * (not times["reached"].all()) + (f"{mean:.1f}" if mean < 100 else f"{mean:,.0f}")
 
 # %% ../../nbs/analysis/road_surfaces.ipynb #0c77e0d9
 def ratio_interval(
@@ -278,26 +301,53 @@ def ratio_text(
     ratios: pd.Series,  # one per seed
 ) -> str:
     "The `ratio_interval` as the pages print it."
-    return "{:.2f} ({:.2f}–{:.2f})".format(*ratio_interval(ratios))
+    mean, low, high = ratio_interval(ratios)
+    digits = 2 if mean < 10 else 0
+    return f"{mean:.{digits}f} ({low:.{digits}f}–{high:.{digits}f})"
 
 # %% ../../nbs/analysis/road_surfaces.ipynb #be1d26de
-def draw_time_to_accuracy(
-    times: pd.DataFrame,  # by `times_to_accuracy`
-) -> Figure:
-    "Time to accuracy against bandwidth: mean and range of the seeds. The legend has the order of the slowest link."
-    fig, ax = plt.subplots(figsize=(8.4, 4.2), layout="constrained")
-    seconds, rates = times.groupby(["label", "mbit"])["seconds"].agg(["min", "mean", "max"]), times.index.unique("mbit")
-    styles = line_styles([label for label in reversed(LABELS) if label in seconds.index])
-    for label in seconds["mean"][:, rates.min()].sort_values(ascending=False).index:
-        mine = seconds.loc[label]
-        ax.fill_between(mine.index, mine["min"], mine["max"], color=styles[label]["color"], alpha=0.1, lw=0)
-        ax.loglog(mine["mean"], label=label, marker="o", ms=4, **styles[label])
+_STYLES: dict[str, dict] = line_styles([ALLREDUCE, HIERARCHICAL, DECENT, MACHINES, DILOCO]) | {
+    STREAM: {"color": "black"},
+}
+
+
+def _draw_by_bandwidth(ax: Axes, times: pd.DataFrame) -> None:
+    "Mean time to the target against bandwidth, in the order of the slowest link."
+    seconds = times.pivot_table("seconds", "mbit", "label")
+    for label in seconds.iloc[0].sort_values(ascending=False).index:
+        ax.loglog(seconds[label], label=label, marker="o", ms=4, **_STYLES[label])
     ax.set(xlabel="bandwidth between the machines", ylabel=f"time to {times['target'].iloc[0]:g} % top-1 accuracy (s)")
-    ax.set_xticks(rates, [*map(link_name, rates)])
+    ax.set_xticks(seconds.index, [*map(link_name, seconds.index)])
     ax.minorticks_off()
     ax.yaxis.set(major_locator=LogLocator(subs=(1, 3)), major_formatter="{x:,.0f}")
-    ax.grid(alpha=0.3)
-    ax.legend(frameon=False, handlelength=3)
+
+
+def _draw_curves(ax: Axes, curves: pd.DataFrame, target: float) -> None:
+    "Mean and range of the accuracy against time on the slowest link, for the methods that finish within a minute."
+    slow = curves[(curves["mbit"] == curves["mbit"].min()) & (curves["step"] > 0)]
+    for label, mine in slow.groupby("label"):
+        if mine["seconds"].max() < 60:
+            top1, style = mine.groupby("seconds")["top1"].agg(["min", "mean", "max"]), _STYLES[str(label)]
+            ax.fill_between(top1.index, top1["min"], top1["max"], color=style["color"], alpha=0.12, lw=0)
+            ax.plot(top1["mean"], marker="o", ms=4, **style)
+    ax.axhline(target, color="black", lw=0.6)
+    ax.annotate(
+        "target", (1, target), (-4, -11), xycoords=ax.get_yaxis_transform(), textcoords="offset points", ha="right"
+    )
+    ax.set(xlabel=f"training time at {link_name(slow['mbit'].min())} (s)", ylabel="top-1 accuracy (%)", xlim=(0, None))
+
+
+def draw_time_to_accuracy(
+    curves: pd.DataFrame,  # by `accuracy_curves`
+) -> Figure:
+    "Time to accuracy against bandwidth, beside the learning curves of the fastest methods on the slowest link."
+    fig, (left, right) = plt.subplots(1, 2, figsize=(8.4, 4.2), layout="constrained")
+    times = times_to_accuracy(curves)
+    _draw_by_bandwidth(left, times)
+    _draw_curves(right, curves, times["target"].iloc[0])
+    for ax in (left, right):
+        ax.grid(alpha=0.3)
+    fig.legend(*left.get_legend_handles_labels(), loc="outside lower center", ncols=4, frameon=False, fontsize=9)
     return fig
 
 # %% ../../nbs/analysis/road_surfaces.ipynb #5fea6e12
