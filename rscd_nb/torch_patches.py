@@ -195,8 +195,9 @@ def wrap_ddp_post_forward(around: Callable) -> None:
 
 
 def wrap_collective(name: str, around: Callable) -> None:
-    "Have a function of `torch.distributed`, such as all_reduce, call `around(function, ...)`."
-    _wrap(import_module("torch.distributed"), name, around)
+    "Have a function of `torch.distributed`, such as all_reduce, call `around(function, ...)`, if this torch has it."
+    if hasattr(dist := import_module("torch.distributed"), name):
+        _wrap(dist, name, around)
 
 
 def _caller(frame: Any) -> Any:
@@ -238,6 +239,7 @@ def wrap_destroy_process_group(around: Callable) -> None:
 
     function: Any = dist.destroy_process_group
     original = FunctionType(function.__code__, function.__globals__, argdefs=function.__defaults__)
+    original.__kwdefaults__ = function.__kwdefaults__  # of an earlier wrapper
 
     def instead(group: Any = None, *, call: Any = None) -> None:  # it runs in torch's module, and knows no name of ours
         call(group)

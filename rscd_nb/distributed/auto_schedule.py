@@ -112,7 +112,8 @@ class Controller:
         period, self.age, self.promised = measured.step + measured.wait, self.age + 1, self.promised * _FORGETTING
         probed = 1 / measured.byte_time if measured.byte_time else 0.0
         if measured.is_blocked:
-            bandwidth = min(probed or bandwidth, fragment / max(measured.transit - latency, 1e-6))
+            transfer = measured.transit - max(latency, measured.blocked / 2)  # the latency may have risen
+            bandwidth = min(probed or bandwidth, fragment / max(transfer, 1e-6))
         elif is_waiting and measured.transit > _LOAD * period and probed < 2 * fragment / period:  # the link is full
             bandwidth = fragment / period
             if self.age > _TRIAL:  # the link has changed since that probe

@@ -9,6 +9,7 @@ __all__ = []
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
+from loguru import logger
 from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
@@ -42,6 +43,7 @@ class BatchSizes:
         self.shares: Shares | None = None  # None: the ranks' sizes are equal, or unknown
         self._starts, self._is_agreed = 0, False  # each loaded state is a new start
         self._backward: BackwardPasses | None = None
+        self._may_warn = workers.rank == 0
         self._rows: int | None = None  # of the first input
 
     def before_forward(self, params: Sequence[Tensor], inputs: Any) -> None:
@@ -51,6 +53,18 @@ class BatchSizes:
             self._rows = next((x.size(0) for x in tensors), None)
             self._unhook()
             self._backward = BackwardPasses((p for p in params if p.requires_grad), self._agree)
+        elif self._is_agreed and self._may_warn:
+            self._check_sampler()
+
+    def _check_sampler(self) -> None:
+        "Warn once if training draws from a sampler that the ranks have not agreed on."
+        sampler = training_sampler()
+        if sampler and sampler.batch_sizes != self.of_ranks and (self.shares or len(set(sampler.batch_sizes)) > 1):
+            self._may_warn = False
+            logger.warning(
+                f"the replicas are not weighted by batch_sizes={sampler.batch_sizes}, because the first backward pass "
+                "did not use this sampler; draw that batch from it, or wrap the model again"
+            )
 
     def _unhook(self) -> None:
         if self._backward:

@@ -392,6 +392,7 @@ class GossipDataParallel(DDPInterface):
 
     def join_hook(self, **kwargs: Any) -> JoinHook:
         "Return the hook that lets a rank without batches keep exchanging."
+        self.engine.speed_advisor.stop()
         return WithoutBatches(self.monitor)
 
     @property

@@ -7,12 +7,16 @@ __all__ = []
 
 # %% ../../nbs/distributed/held_exchange.ipynb #e6481911
 from collections.abc import Callable
+from functools import cache
 from threading import Lock, Timer
+from typing import Any
+from weakref import WeakSet
 
 import torch
 
 from rscd_nb.distributed.devices import on_device, record_event
 from rscd_nb.distributed.transport import Pending
+from rscd_nb.torch_patches import wrap_destroy_process_group
 
 # %% ../../nbs/distributed/held_exchange.ipynb #4e23fe34
 _LONGEST = 2.0  # seconds for which an exchange is held
@@ -55,6 +59,20 @@ class _Start:
         Pending.wait(self.pending)
 
 
+@cache
+def _released_at_the_end() -> WeakSet[_Start]:
+    "Return the set of exchanges that are started before a process group is destroyed."
+
+    def release_first(destroy: Callable, group: Any) -> None:
+        for start in list(starts):
+            start.release()
+        destroy(group)
+
+    starts = WeakSet[_Start]()
+    wrap_destroy_process_group(release_first)
+    return starts
+
+
 class HeldExchange(Pending):
     "An exchange that starts later. Release it before starting another on the same transport."
 
@@ -62,6 +80,7 @@ class HeldExchange(Pending):
         self, start: Callable[[], Pending], group: tuple[int, ...], device: torch.device, seconds: float = _LONGEST
     ) -> None:
         self._start = _Start(start, device, seconds)
+        _released_at_the_end().add(self._start)
         super().__init__(group, [], [self._start])
 
     def release(self) -> None:

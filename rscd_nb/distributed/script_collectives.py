@@ -54,7 +54,7 @@ class Site(NamedTuple):
 # %% ../../nbs/distributed/script_collectives.ipynb #4eb69f19
 _NAMES = ["all_reduce", "all_gather", "all_gather_into_tensor", "all_gather_object", "all_to_all", "all_to_all_single"]
 _NAMES += ["barrier", "broadcast", "broadcast_object_list", "gather", "gather_object", "reduce", "scatter"]
-_NAMES += ["reduce_scatter", "reduce_scatter_tensor"]
+_NAMES += ["reduce_scatter", "reduce_scatter_tensor", "all_gather_single", "reduce_scatter_single"]
 _MAX_CALLS = 2**12  # that are kept; an evaluation may make any number
 
 

@@ -38,6 +38,10 @@ class SpeedAdvisor:
         self._slow: set[int] = set()  # replicas that were slow in all of the windows
         self._windows: list[Sequence[float]] = []
 
+    def stop(self) -> None:
+        "Give no advice. Inside `join()`, a rank that has run out of batches would seem fast."
+        self._is_watching = False
+
     def update(self, computing: Sequence[float], waiting: Sequence[float]) -> None:
         "Take each replica's seconds per step in the latest window."
         fastest, slowest = min(computing), max(computing)

@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch import Tensor
 
 from rscd_nb.core import UserError
@@ -181,11 +182,15 @@ class StreamEngine(GossipEngine):
         encoded = [form.encode(*(t[at] for t in tensors)) for (at, _), form in zip(parts, forms)]
         for (at, due), form, (message, sent) in zip(parts, forms, encoded):
             enqueue = partial(_enqueue, bucket.exchange, message, group, stream.pacer, due, len(parts) > 1)
-            is_held = stream.pacer and stream.pacer.is_blocked and not bucket.exchange.enqueues_by_nccl
+            is_held = stream.pacer and stream.pacer.is_blocked and self._may_hold(bucket)
             pending = HeldExchange(enqueue, group, self.workers.device) if is_held else enqueue()
             stream.in_flight.append(Fragment(at, sent, pending, due, schedule, form))
             self.bytes_sent += message.nbytes * (len(group) - 1)
         bucket.pending = stream.oldest
+
+    def _may_hold(self, bucket: GossipBucket) -> bool:
+        "Whether ranks may send at different moments. Not so with NCCL, or if a subset shares the script's group."
+        return not bucket.exchange.enqueues_by_nccl and self.workers.size == dist.get_world_size()
 
     def mix(self, bucket: GossipBucket) -> None:
         "Mix the fragments that are due, in the order in which they left."

@@ -22,6 +22,7 @@ from rscd_nb.distributed.fragment_format import Format
 from rscd_nb.distributed.process_group import gather, note_progress
 from rscd_nb.distributed.replicas import checksum, differing
 from rscd_nb.distributed.stream import SavedMean
+from rscd_nb.distributed.transport import Pending
 
 # %% ../../nbs/distributed/stream_mean.ipynb #186381a0
 _MESSAGES = 8
@@ -31,12 +32,17 @@ def _encode(form: Format, weights: Tensor, base: Tensor) -> Tensor:
     return form.encode(weights, base, torch.zeros_like(base))[0]
 
 
-def _mean_of_pair(bucket: GossipBucket, shares: Sequence[float]) -> Tensor:
+def _send(engine: GossipEngine, bucket: GossipBucket, message: Tensor, pair: tuple[int, ...]) -> Pending:
+    engine.bytes_sent += message.nbytes
+    return bucket.exchange.enqueue(message, pair)
+
+
+def _mean_of_pair(engine: GossipEngine, bucket: GossipBucket, shares: Sequence[float]) -> Tensor:
     "The reference plus the mean of both replicas' differences from it."
     mean, whole, sent = bucket.wire_state[0, 1][0].clone(), bucket.stream.least.at_least("int4"), []
     for at in (slice(whole.boundary(k, _MESSAGES), whole.boundary(k + 1, _MESSAGES)) for k in range(_MESSAGES)):
         if at.start < at.stop:
-            sent.append((at, bucket.exchange.enqueue(_encode(whole.of(at), bucket.flat[at], mean[at]), (0, 1))))
+            sent.append((at, _send(engine, bucket, _encode(whole.of(at), bucket.flat[at], mean[at]), (0, 1))))
     for at, pending in sent:
         pending.wait()
         for message, share in zip(pending.messages, shares):
@@ -44,26 +50,27 @@ def _mean_of_pair(bucket: GossipBucket, shares: Sequence[float]) -> Tensor:
     return mean
 
 # %% ../../nbs/distributed/stream_mean.ipynb #6658997c
-def _all_to_all(bucket: GossipBucket, messages: Sequence[Tensor], me: int) -> list[Tensor]:
+def _all_to_all(engine: GossipEngine, bucket: GossipBucket, messages: Sequence[Tensor]) -> list[Tensor]:
     "Send each replica its message, and return what each has sent to this one."
+    me = engine.workers.model_rank
     pairs = [pair for pair in combinations(range(len(messages)), 2) if me in pair]  # in one order on all replicas
-    exchanges = [bucket.exchange.enqueue(messages[sum(pair) - me], pair) for pair in pairs]
+    exchanges = [_send(engine, bucket, messages[sum(pair) - me], pair) for pair in pairs]
     for pending in exchanges:
         pending.wait()
     theirs = [pending.messages[1 - pair.index(me)] for pair, pending in zip(pairs, exchanges)]
     return [*theirs[:me], messages[me], *theirs[me:]]
 
 
-def _mean_of_many(bucket: GossipBucket, shares: Sequence[float], me: int) -> Tensor:
+def _mean_of_many(engine: GossipEngine, bucket: GossipBucket, shares: Sequence[float]) -> Tensor:
     "The previous mean plus the mean of all replicas' differences from it."
     n, size = len(shares), len(bucket.flat)
     base = bucket.stream.mean.weights.to(bucket.flat.device)
     change = torch.nn.functional.pad(bucket.flat - base, (0, -size % (n * BLOCK))).view(n, -1)
     form, total = Format.uniform(change.shape[1], "int8"), torch.zeros_like(change[0])
     zeros = torch.zeros_like(total)
-    for message, share in zip(_all_to_all(bucket, [_encode(form, part, zeros) for part in change], me), shares):
+    for message, share in zip(_all_to_all(engine, bucket, [_encode(form, part, zeros) for part in change]), shares):
         form.add(total, message, share)
-    for part, message in zip(change.zero_(), _all_to_all(bucket, [_encode(form, total, zeros)] * n, me)):
+    for part, message in zip(change.zero_(), _all_to_all(engine, bucket, [_encode(form, total, zeros)] * n)):
         form.add(part, message, 1.0)
     return change.view(-1)[:size].add_(base)
 
@@ -114,7 +121,7 @@ def _mean_of(
         sizes = workers.machine.sizes if workers.machine else [1] * workers.size
         shares = [float(part.sum()) / workers.size for part in torch.tensor(weights, device="cpu").split(list(sizes))]
         bucket.read_weights()
-        mean = _mean_of_pair(bucket, shares) if is_pair else _mean_of_many(bucket, shares, workers.model_rank)
+        mean = (_mean_of_pair if is_pair else _mean_of_many)(engine, bucket, shares)
         if workers.machine:
             workers.machine.pass_on(mean)
     else:

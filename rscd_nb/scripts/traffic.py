@@ -102,6 +102,8 @@ _COLLECTIVES: dict[str, tuple[int, Callable[[int], float]]] = {  # the tensor's 
     "reduce": (0, lambda n: (n - 1) / n),
     "all_gather": (1, lambda n: n - 1),
     "all_gather_into_tensor": (1, lambda n: n - 1),
+    "all_gather_single": (1, lambda n: n - 1),
+    "reduce_scatter_single": (0, lambda n: n - 1),
     "reduce_scatter": (0, lambda n: n - 1),
     "reduce_scatter_tensor": (0, lambda n: n - 1),
     "all_to_all_single": (1, lambda n: (n - 1) / n),
@@ -120,8 +122,8 @@ class Traffic:
         wrap_ddp_post_forward(self._after_forward)
         TorchDDP._post_forward = DistributedDataParallel._post_forward  # it has copied the original
         for name, (position, copies) in _COLLECTIVES.items():
-            signature = inspect.signature(getattr(dist, name))
-            wrap_collective(name, partial(self._collective, signature, position, copies))
+            if function := getattr(dist, name, None):  # older versions of torch lack some
+                wrap_collective(name, partial(self._collective, inspect.signature(function), position, copies))
 
     def add_model(self, model: Any) -> None:
         "Count a wrapped model's gossip, too."
