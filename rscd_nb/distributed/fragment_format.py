@@ -136,3 +136,9 @@ class Format(NamedTuple):
         parts = message.split([_bytes(*run) // message.element_size() for run in self.runs])
         for (at, compression), part in zip(self._spans(), parts):
             _wire(compression).add(total[at], part, share)
+
+# %% ../../nbs/distributed/fragment_format.ipynb #8399d91e
+def load_kernels(compression: str) -> None:
+    "Encode and decode one block on the CPU."
+    form, (weights, reference, error) = Format.uniform(BLOCK, compression), torch.zeros(3, BLOCK, device="cpu")
+    form.add(reference, form.encode(weights, reference, error)[0], 1.0)

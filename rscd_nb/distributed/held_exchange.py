@@ -6,11 +6,11 @@
 __all__ = []
 
 # %% ../../nbs/distributed/held_exchange.ipynb #e6481911
+import time
 from collections.abc import Callable
 from functools import cache
-from threading import Lock, Timer
+from threading import Lock, Thread
 from typing import Any
-from weakref import WeakSet
 
 import torch
 
@@ -19,34 +19,29 @@ from rscd_nb.distributed.transport import Pending
 from rscd_nb.torch_patches import wrap_destroy_process_group
 
 # %% ../../nbs/distributed/held_exchange.ipynb #4e23fe34
-_LONGEST = 2.0  # seconds for which an exchange is held
-
-
 class _Start:
     "Starts an exchange once, from any thread. It is the work handle of that exchange."
 
     def __init__(self, start: Callable[[], Pending], device: torch.device, seconds: float) -> None:
         self._start, self._device, self._lock = start, device, Lock()
         self._result: Pending | RuntimeError | None = None
-        self._encoded = record_event(device)
-        self._timer = Timer(seconds, self._expire)
-        self._timer.daemon = True
-        self._timer.start()
-
-    def _expire(self) -> None:
-        with on_device(self._device):
-            if self._encoded:
-                self._encoded.synchronize()  # this thread has another stream
-            self.release()
+        self._encoded, self._deadline = record_event(device), time.monotonic() + seconds
 
     def release(self) -> None:
         "Start the exchange, unless that has been done. An error is raised by `pending`."
         with self._lock:
-            self._timer.cancel()
             try:
                 self._result = self._result or self._start()
             except RuntimeError as e:
                 self._result = e
+
+    def release_if_overdue(self) -> bool:  # whether it has been started
+        if not self._result and time.monotonic() > self._deadline:
+            with on_device(self._device):
+                if self._encoded:
+                    self._encoded.synchronize()  # this thread has another stream
+                self.release()
+        return self._result is not None
 
     @property
     def pending(self) -> Pending:
@@ -58,19 +53,42 @@ class _Start:
     def wait(self) -> None:
         Pending.wait(self.pending)
 
+# %% ../../nbs/distributed/held_exchange.ipynb #7f7803d8
+class _Watchdog:
+    "Starts held exchanges that are overdue, and all of them before a process group is destroyed."
 
-@cache
-def _released_at_the_end() -> WeakSet[_Start]:
-    "Return the set of exchanges that are started before a process group is destroyed."
+    def __init__(self) -> None:
+        self._held: list[_Start] = []
+        self._lock, self._is_running = Lock(), False
+        wrap_destroy_process_group(self._before_destroying)
 
-    def release_first(destroy: Callable, group: Any) -> None:
-        for start in list(starts):
+    def watch(self, start: _Start) -> None:
+        with self._lock:
+            self._held.append(start)
+            if not self._is_running:  # one thread serves many steps
+                self._is_running = True
+                Thread(target=self._run, name="held exchanges", daemon=True).start()
+
+    def _run(self) -> None:
+        while True:
+            time.sleep(0.5)
+            started = {start for start in list(self._held) if start.release_if_overdue()}
+            with self._lock:
+                if not self._held:
+                    self._is_running = False
+                    return
+                self._held = [start for start in self._held if start not in started]
+
+    def _before_destroying(self, destroy: Callable, group: Any) -> None:
+        for start in list(self._held):
             start.release()
         destroy(group)
 
-    starts = WeakSet[_Start]()
-    wrap_destroy_process_group(release_first)
-    return starts
+
+_watchdog = cache(_Watchdog)
+
+# %% ../../nbs/distributed/held_exchange.ipynb #8d8f3a0b
+_LONGEST = 2.0  # seconds for which an exchange is held
 
 
 class HeldExchange(Pending):
@@ -80,7 +98,7 @@ class HeldExchange(Pending):
         self, start: Callable[[], Pending], group: tuple[int, ...], device: torch.device, seconds: float = _LONGEST
     ) -> None:
         self._start = _Start(start, device, seconds)
-        _released_at_the_end().add(self._start)
+        _watchdog().watch(self._start)
         super().__init__(group, [], [self._start])
 
     def release(self) -> None:

@@ -8,7 +8,7 @@ __all__ = []
 # %% ../../nbs/distributed/local_replica.ipynb #7526f2b5
 import platform
 from collections.abc import Generator, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cache
 from typing import Any, Protocol, Self
 from weakref import WeakKeyDictionary, proxy
@@ -152,6 +152,10 @@ class LocalReplica:
 
     def _new_wire(self, pieces: list[Piece]) -> Wire:
         return self.wire_class(pieces, WireSettings(self.options.compression, int(self.options.compression_rank)))
+
+    def loading_kernels(self) -> AbstractContextManager:
+        "Return a context for waiting on the network, during which an engine may load its compiled kernels."
+        return nullcontext()
 
     def connect(self, buckets: Sequence[GossipBucket]) -> None:
         "Open the transport for new buckets. All workers must call it."

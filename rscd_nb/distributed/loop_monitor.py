@@ -32,7 +32,7 @@ from rscd_nb.distributed.noise import remembers_squares
 from rscd_nb.distributed.optimizer_buckets import OptimizerBuckets
 from rscd_nb.distributed.optimizer_hooks import register_monitor
 from rscd_nb.distributed.process_group import Lookout
-from rscd_nb.distributed.replicas import shared_parameters, trained_parameters
+from rscd_nb.distributed.replicas import shared_parameters, shared_weights, trained_parameters
 from rscd_nb.distributed.transport import backend_for
 from rscd_nb.distributed.weight_edits import WeightEdits
 
@@ -264,7 +264,7 @@ class LoopMonitor:
             self.gradients.may_end_early = self.model._join_config.enable
             if self.gradients.are_averaged and is_synced:
                 Join.notify_join_context(self.model)
-            self._engine.weights = list(shared_parameters(self.model.module).values())
+            self._engine.weights = shared_weights(self.model.module)
             self.gradients.before_forward([p for p in self._engine.weights if p.requires_grad], is_synced)
         if is_synced and not self.gradients.are_averaged:
             if self.gradients.cycle.forward():

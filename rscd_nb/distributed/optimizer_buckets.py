@@ -44,7 +44,7 @@ class OptimizerBuckets:
 
     def buckets_of(self, optimizer: Optimizer) -> list[GossipBucket]:
         "Return the optimizer's buckets, creating them for parameters that are stepped for the first time."
-        ids = [id(p) for p in weights_of(optimizer) if p.requires_grad]
+        ids = [id(p) for group in optimizer.param_groups for p in group["params"] if p.requires_grad]
         known, buckets = self._stepped_by.get(optimizer, (None, []))
         if known != ids:  # a new optimizer, or its trained parameters have changed
             buckets = self._divide(set(ids), optimizer)
@@ -79,9 +79,10 @@ class OptimizerBuckets:
             bucket.may_change = True
             if channels == 2:
                 bucket.moment = SharedMoment(stepper, bucket.params, bucket.channel + 1)
-        self._engine.connect(buckets)
-        for bucket in buckets:
-            self.remember_weights(bucket)
+        with self._engine.loading_kernels():
+            self._engine.connect(buckets)
+            for bucket in buckets:
+                self.remember_weights(bucket)
 
     def remember_weights(self, bucket: GossipBucket) -> None:
         "Restart the bucket's exchanges, with rank 0's weights as the reference of the compression."

@@ -28,6 +28,14 @@ def shared_parameters(module: nn.Module) -> dict[str, Tensor]:
     return _not_ignored(module, module.named_parameters())
 
 
+def shared_weights(module: nn.Module) -> list[Tensor]:
+    "The values of `shared_parameters`. Leaving out the names halves the time, which counts in every forward pass."
+    is_usual = type(module).named_parameters is nn.Module.named_parameters
+    if not is_usual or getattr(module, "_ddp_params_and_buffers_to_ignore", ()):
+        return list(shared_parameters(module).values())
+    return list({id(p): p for m in module.modules() for p in m._parameters.values() if p is not None}.values())
+
+
 def shared_buffers(module: nn.Module) -> dict[str, Tensor]:
     "The buffers that DDP would synchronize, by name."
     return _not_ignored(module, module.named_buffers())

@@ -6,8 +6,9 @@
 __all__ = []
 
 # %% ../../nbs/distributed/stream_engine.ipynb #42b6b419
-from collections.abc import Iterable, Sequence
-from contextlib import ExitStack
+from collections.abc import Generator, Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -20,7 +21,7 @@ from rscd_nb.core import UserError
 from rscd_nb.distributed.bucket import GossipBucket
 from rscd_nb.distributed.compression import BLOCK
 from rscd_nb.distributed.engine import GossipEngine
-from rscd_nb.distributed.fragment_format import Format
+from rscd_nb.distributed.fragment_format import Format, load_kernels
 from rscd_nb.distributed.held_exchange import HeldExchange
 from rscd_nb.distributed.pacer import Pacer
 from rscd_nb.distributed.schedule import STREAM_BITS, Schedule
@@ -85,6 +86,13 @@ class StreamEngine(GossipEngine):
 
     def plan_buckets(self, named: Sequence[tuple[str, Tensor]]) -> list[tuple[list[tuple[str, Tensor]], int]]:
         return [(list(named), 0)]
+
+    @contextmanager
+    def loading_kernels(self) -> Generator[None]:
+        with ThreadPoolExecutor(1) as background:
+            if self.workers.device.type == "cpu" and self.workers.link:
+                background.submit(load_kernels, self.options.compression)
+            yield
 
     def begin_exchanges(self, bucket: GossipBucket, reference: Tensor | None = None, groups: Any = None) -> None:
         if bucket.moment:

@@ -7,11 +7,12 @@ __all__ = []
 
 # %% ../../nbs/distributed/timing.ipynb #8d53666a
 import os
+from _thread import start_new_thread
 from collections.abc import Generator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from itertools import pairwise
 from statistics import fmean
-from threading import Thread
+from threading import Event
 from typing import Any
 
 import torch
@@ -100,7 +101,7 @@ class TimedTransfer:
     ) -> None:
         self._works = works
         self.timer = StepTimer()  # marks the start and the end
-        self._thread: Thread | None = None
+        self._has_ended: Event | None = None  # set by the thread that waits
         self._error: RuntimeError | None = None
         self.timer.mark(device if stream else None)
         if stream:
@@ -108,10 +109,10 @@ class TimedTransfer:
                 self.wait()
                 self.timer.mark(device)
         else:
-            self._thread = Thread(target=self._watch, args=(device,), name="transfer", daemon=True)
-            self._thread.start()
+            self._has_ended = Event()
+            start_new_thread(self._watch, (device, self._has_ended))  # `Thread.start` would wait for a free core
 
-    def _watch(self, device: torch.device) -> None:
+    def _watch(self, device: torch.device, has_ended: Event) -> None:
         try:
             with on_device(device):
                 while self._works:
@@ -120,12 +121,14 @@ class TimedTransfer:
                     copied.synchronize()
         except RuntimeError as e:
             self._error = e
-        self.timer.mark()
+        finally:
+            self.timer.mark()
+            has_ended.set()
 
     def wait(self) -> None:
         "Wait for the transfer, and raise its error if it failed."
-        if self._thread:
-            self._thread.join()
+        if self._has_ended:
+            self._has_ended.wait()
         if self._error:
             raise self._error
         for work in self._works:

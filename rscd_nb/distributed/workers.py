@@ -11,7 +11,7 @@ import json
 import time
 from collections import Counter
 from collections.abc import Callable, Generator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from functools import cached_property
 from typing import Any
 
@@ -293,9 +293,11 @@ class Workers:
     @contextmanager
     def communication(self) -> Generator[None]:
         "Disable autograd, autocast and inference mode for an exchange, and explain errors of the backend."
-        no_autocast = torch.autocast(self.device.type, enabled=False)
+        kind, nothing = self.device.type, nullcontext()  # each of these contexts takes time, four times in a step
+        no_autocast = torch.autocast(kind, enabled=False) if torch.is_autocast_enabled(kind) else nothing
+        no_inference = torch.inference_mode(False) if torch.is_inference_mode_enabled() else nothing
         try:
-            with torch.inference_mode(False), torch.no_grad(), no_autocast, on_device(self.device):
+            with no_inference, torch.no_grad(), no_autocast, on_device(self.device):
                 yield
         except RuntimeError as e:
             if self.process_group is None:  # a configured run explains the error itself
