@@ -1,11 +1,12 @@
 """Optimizers without a noise correction, streamed between two replicas, against DDP with the same optimizer.
 
-    python config/study/stream_optimizers.py GPT        (20 minutes on one core)
+    python config/study/stream_optimizers.py GPT        (30 minutes on one core)
     python config/study/stream_optimizers.py CIFAR-10   (30 minutes)
 
 It needs bitsandbytes, and the images of config/data/cifar10.toml. It appends to a table in runs/, and resumes from it.
 Each learning rate is tuned for DDP on seed 0, and the comparison uses the other seeds. An optimizer passes if on both
-tasks its mean deficit against DDP exceeds AdamW's (or zero, if that is larger) by at most the task's margin."""
+tasks its mean deficit against DDP exceeds AdamW's on the same seeds (or zero, if that is larger) by at most the task's
+margin. There are three seeds. Adamax on the GPT got five more after three had been inconclusive."""
 
 import importlib
 import sys
@@ -32,7 +33,8 @@ from rscd_nb.models.gpt import GPT, random_batch
 from rscd_nb.models.model import narrow_resnet
 
 TABLE, IMAGES = Path("runs/stream_optimizers.csv"), Path("data/cifar10")
-OPTIMIZERS, SEEDS = ("AdamW", "Adamax", "Muon", "Adafactor", "AdamW8bit"), (1, 2, 3)
+OPTIMIZERS = "Adamax", "Muon", "Adafactor", "AdamW8bit"
+SEEDS, MORE_SEEDS = range(1, 4), {("GPT", "Adamax"): range(1, 9)}
 INTERVAL, OVERLAP, COMPRESSION = 18, 2, "int4"  # auto's choice for ResNet-50 at 60 ms per step and 100 Mbit/s
 Batch = tuple[Tensor, Tensor]
 
@@ -201,10 +203,10 @@ def tuned_rate(task: str, name: str) -> float:
     return lr
 
 
-def deficit(task: str, name: str, interval: int) -> float:
+def deficit(task: str, name: str, seeds: range) -> float:
     """How much worse the stream is than DDP, on average and in units of the task's margin."""
     lr, metric = tuned_rate(task, name), TASKS[task].metric
-    gaps = [result(task, name, lr, seed, interval)[metric] - result(task, name, lr, seed)[metric] for seed in SEEDS]
+    gaps = [result(task, name, lr, seed, INTERVAL)[metric] - result(task, name, lr, seed)[metric] for seed in seeds]
     return fmean(gaps) / TASKS[task].margin
 
 
@@ -213,6 +215,7 @@ if __name__ == "__main__":
         sys.exit(__doc__)
     torch.set_num_threads(1)
     for name in OPTIMIZERS:
-        excess = deficit(task, name, INTERVAL) - max(0, deficit(task, "AdamW", INTERVAL))
+        seeds = MORE_SEEDS.get((task, name), SEEDS)
+        excess = deficit(task, name, seeds) - max(0, deficit(task, "AdamW", seeds))
         print(name, "passes" if excess <= 1 else "fails", flush=True)
     print(f"the results are in {TABLE}")
