@@ -51,13 +51,10 @@ def fits(optimizer: Optimizer) -> bool:
     return shares_moment(optimizer) or unwrap(type(optimizer).step) in {unwrap(kind.step) for kind in _FITTING}
 
 # %% ../../nbs/distributed/loop_check.ipynb #ceb8f0ad
-_STREAMABLE = [getattr(optim, name) for name in ("Muon", "Adamax", "Adafactor") if hasattr(optim, name)]
-
-
 def is_streamable(optimizer: Optimizer) -> bool:
     "Return whether an optimizer learns well with an outer step in place of the noise correction."
     eight_bit: list[Any] = [kind for kind in type(optimizer).__mro__ if kind.__module__ == "bitsandbytes.optim.adamw"]
-    return unwrap(type(optimizer).step) in {unwrap(kind.step) for kind in (*_STREAMABLE, *eight_bit)}
+    return unwrap(type(optimizer).step) in {unwrap(kind.step) for kind in (optim.Adamax, *eight_bit)}
 
 # %% ../../nbs/distributed/loop_check.ipynb #c1da6473
 def optimizers_of(weights: Iterable[Tensor]) -> Iterator[Optimizer]:
