@@ -10,7 +10,7 @@ from rscd_nb.analysis.report import write_readme
 from rscd_nb.core import UserError
 
 ROOT = Path(__file__).resolve().parents[2]
-ALLREDUCE, DECENT, DILOCO = (f"records/pavements_grouped-{arm}.jsonl" for arm in ("allreduce", "decent_dp", "diloco"))
+DECENT, DILOCO = (f"records/pavements_grouped-{arm}.jsonl" for arm in ("decent_dp", "diloco"))
 
 
 def is_headline(record: dict) -> bool:
@@ -25,6 +25,12 @@ def edit(path: Path, change) -> None:
     path.write_text("".join(json.dumps(run) + "\n" for run in runs))
 
 
+def set_final_top1(run: dict, top1: float) -> None:
+    """In the record, and in the last validation, from which the front page takes it."""
+    last = [line for line in run["metrics"] if line["kind"] == "epoch"][-1]
+    run["record"]["final"]["top1"] = last["top1"] = top1
+
+
 class Pages(unittest.TestCase):
     """The front page from a copy of the records."""
 
@@ -35,22 +41,19 @@ class Pages(unittest.TestCase):
         shutil.copytree(ROOT / "reports/records", self.reports / "records")
 
     def test_changed_number_is_shown(self):
-        runs = [json.loads(line)["record"] for line in (self.reports / ALLREDUCE).read_text().splitlines()]
-        reference = {run["seeds"]["train"]: run["final"]["top1"] for run in runs if is_headline(run)}
+        def improve(run):
+            if is_headline(run["record"]):
+                set_final_top1(run, 77.7)
 
-        def worsen(run):
-            if is_headline(record := run["record"]):
-                record["final"]["top1"] = reference[record["seeds"]["train"]] - 7
-
-        edit(self.reports / DECENT, worsen)
+        edit(self.reports / DECENT, improve)
         write_readme(self.reports, self.readme)
         changed = set(self.readme.read_text().splitlines()) ^ set((ROOT / "README.md").read_text().splitlines())
         self.assertEqual(len(changed), 2, "one line, before and after")
-        self.assertRegex(self.readme.read_text(), r"\| decent-dp .*\| -7\.0\b")
+        self.assertRegex(self.readme.read_text(), r"\| decent-dp .*\| 77\.7\b")
 
     def test_claim_without_support_stops_the_page(self):
         def spoil(run):
-            run["record"]["final"]["top1"] -= 20
+            set_final_top1(run, run["record"]["final"]["top1"] - 20)
 
         edit(self.reports / DILOCO, spoil)
         with self.assertRaisesRegex(UserError, "index.ipynb claims what the records do not say: DiLoCo ends higher"):
