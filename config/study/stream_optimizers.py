@@ -10,91 +10,30 @@ margin. There are three seeds. Adamax on the GPT got five more after three had b
 
 import importlib
 import sys
-from collections.abc import Callable, Iterator
-from functools import cache
 from pathlib import Path
 from statistics import fmean
-from typing import Any, NamedTuple
+from typing import Any
 
-import pandas as pd
 import torch
-from stream_language import CONTEXT, TUNING_SEED, append, stored
+from small_tasks import TASKS, TUNING_SEED, append, best_rate, stored
 from torch import Tensor, nn, optim
 from torch.nn.functional import cross_entropy
 from torch.nn.utils import parametrize
 from torch.overrides import TorchFunctionMode
-from torchvision.io import decode_image
 
-from rscd_nb.benchmarks.language import texts
 from rscd_nb.distributed.options import GossipOptions
 from rscd_nb.distributed.process_group import World, process_group
 from rscd_nb.distributed.stream_engine import StreamEngine
-from rscd_nb.models.gpt import GPT, random_batch
-from rscd_nb.models.model import narrow_resnet
+from rscd_nb.models.gpt import GPT
 
-TABLE, IMAGES = Path("runs/stream_optimizers.csv"), Path("data/cifar10")
+TABLE = Path("runs/stream_optimizers.csv")
 OPTIMIZERS = "Adamax", "Muon", "Adafactor", "AdamW8bit"
 SEEDS, MORE_SEEDS = range(1, 4), {("GPT", "Adamax"): range(1, 9)}
 INTERVAL, OVERLAP, COMPRESSION = 18, 2, "int4"  # auto's choice for ResNet-50 at 60 ms per step and 100 Mbit/s
-Batch = tuple[Tensor, Tensor]
-
-
-class Task(NamedTuple):
-    """A model with its data."""
-
-    model: Callable[[], nn.Module]
-    batches: Callable[[torch.Generator], Iterator[Batch]]  # of both replicas together
-    score: Callable[[nn.Module], dict[str, float]]
-    steps: int
-    lr: float  # where the tuning starts
-    metric: str
-    margin: float  # negative if higher is better
-
-
-def text_batches(draw: torch.Generator) -> Iterator[Batch]:
-    text = texts()[0]
-    while True:
-        yield random_batch(text, 16, CONTEXT, draw)
-
-
-def text_score(model: nn.Module) -> dict[str, float]:
-    pieces = texts()[1].unfold(0, CONTEXT + 1, CONTEXT)
-    return {"loss": cross_entropy(model(pieces[:, :-1]), pieces[:, 1:]).item()}
-
-
-@cache
-def images(split: str) -> Batch:
-    """All images of a split, normalized and in a fixed random order, and their labels."""
-    classes = sorted((IMAGES / split).iterdir())
-    files = [(file, label) for label, folder in enumerate(classes) for file in sorted(folder.iterdir())]
-    files = [files[k] for k in torch.randperm(len(files), generator=torch.Generator().manual_seed(0))]
-    pixels = torch.stack([decode_image(str(file)) for file, _ in files]).to(memory_format=torch.channels_last)
-    return pixels.float().sub_(120).div_(64), torch.tensor([label for _, label in files])
-
-
-def image_batches(draw: torch.Generator) -> Iterator[Batch]:
-    pixels, labels = images("train")
-    while True:
-        for chosen in torch.randperm(len(labels), generator=draw).split(64)[:-1]:
-            yield pixels[chosen], labels[chosen]
-
-
-def image_score(model: nn.Module) -> dict[str, float]:
-    optim.swa_utils.update_bn(images("train")[0][:2048].split(128), model)
-    pixels, labels = images("test")
-    logits = torch.cat([model.eval()(batch) for batch in pixels.split(128)])
-    return {
-        "loss": cross_entropy(logits, labels).item(),
-        "top1": 100 * (logits.argmax(1) == labels).float().mean().item(),
-    }
-
-
-TASKS = {
-    "GPT": Task(
-        lambda: GPT(context=CONTEXT, width=48, depth=2, heads=2), text_batches, text_score, 1260, 8e-3, "loss", 0.03
-    ),
-    "CIFAR-10": Task(lambda: narrow_resnet(10, width=8), image_batches, image_score, 1260, 16e-3, "top1", -1.0),
-}
+STEPS = 1260
+BATCH = {"GPT": 16, "CIFAR-10": 64}  # of both replicas together
+FIRST_RATE = {"GPT": 8e-3, "CIFAR-10": 16e-3}  # where the tuning starts
+MARGINS = {"GPT": ("loss", 0.03), "CIFAR-10": ("top1", -1.0)}  # negative if higher is better
 
 
 class AsMatrix(nn.Module):
@@ -156,16 +95,17 @@ def make_stream(model: nn.Module, optimizers: list[optim.Optimizer], world: Worl
     return engine
 
 
-def train(task: Task, name: str, lr: float, seed: int, interval: int) -> dict[str, float]:
+def train(task: str, name: str, lr: float, seed: int, interval: int) -> dict[str, float]:
     """The score of the averaged model. Interval 0 is DDP. A seed gives both methods the same weights and batches."""
     models, mailbox = [], {}
     for _ in range(2 if interval else 1):
         torch.manual_seed(seed)
-        models.append(task.model())
+        models.append(TASKS[task].model())
     optimizers = [make_optimizers(name, model, lr) for model in models]
     worlds = [World(rank, 2, 0, 1, torch.device("cpu"), mailbox=mailbox) for rank in range(2 if interval else 0)]
     engines = [make_stream(*replica, interval) for replica in zip(models, optimizers, worlds)]
-    for step, (inputs, targets) in zip(range(task.steps), task.batches(torch.Generator().manual_seed(seed))):
+    batches = TASKS[task].batches(BATCH[task], torch.Generator().manual_seed(seed))
+    for step, (inputs, targets) in zip(range(STEPS), batches):
         for engine in engines:
             engine.mix_all(engine.arriving())
         for rank, (x, y) in enumerate(zip(inputs.chunk(2), targets.chunk(2))):
@@ -173,7 +113,7 @@ def train(task: Task, name: str, lr: float, seed: int, interval: int) -> dict[st
         for engine in engines:
             engine.before_update(engine.buckets)
         for optimizer in sum(optimizers, []):
-            optimizer.param_groups[0]["lr"] = lr * min(8 * (step + 1) / task.steps, 8 / 7 * (1 - step / task.steps))
+            optimizer.param_groups[0]["lr"] = lr * min(8 * (step + 1) / STEPS, 8 / 7 * (1 - step / STEPS))
             with FastBfloat16() if isinstance(optimizer, optim.Muon) else torch.no_grad():
                 optimizer.step()
             optimizer.zero_grad()
@@ -183,7 +123,7 @@ def train(task: Task, name: str, lr: float, seed: int, interval: int) -> dict[st
     with torch.no_grad():
         for same in zip(*(model.parameters() for model in models)):
             same[0].copy_(torch.stack(same).mean(0))
-        return task.score(models[0])
+        return TASKS[task].score(models[0])
 
 
 def result(task: str, name: str, lr: float, seed: int, interval: int = 0) -> dict[str, Any]:
@@ -191,23 +131,21 @@ def result(task: str, name: str, lr: float, seed: int, interval: int = 0) -> dic
     key = {"task": task, "optimizer": name, "interval": interval, "lr": lr, "seed": seed}
     if not stored(TABLE, **key):
         with process_group(World.from_env("cpu")):
-            append(TABLE, pd.DataFrame([key | train(TASKS[task], name, lr, seed, interval)]))
+            append(TABLE, key | train(task, name, lr, seed, interval))
     return stored(TABLE, **key)[0]
 
 
 def tuned_rate(task: str, name: str) -> float:
-    """A rate at which DDP's loss is lower than at half and at twice that rate."""
-    lr = TASKS[task].lr * (4 if name == "Adafactor" else 1)
-    while (best := min((lr, lr / 2, lr * 2), key=lambda rate: result(task, name, rate, TUNING_SEED)["loss"])) != lr:
-        lr = best
-    return lr
+    """The best learning rate for DDP."""
+    first = FIRST_RATE[task] * (4 if name == "Adafactor" else 1)
+    return best_rate(lambda lr: result(task, name, lr, TUNING_SEED)["loss"], first)
 
 
 def deficit(task: str, name: str, seeds: range) -> float:
     """How much worse the stream is than DDP, on average and in units of the task's margin."""
-    lr, metric = tuned_rate(task, name), TASKS[task].metric
+    lr, (metric, margin) = tuned_rate(task, name), MARGINS[task]
     gaps = [result(task, name, lr, seed, INTERVAL)[metric] - result(task, name, lr, seed)[metric] for seed in seeds]
-    return fmean(gaps) / TASKS[task].margin
+    return fmean(gaps) / margin
 
 
 if __name__ == "__main__":
