@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from small_tasks import TASKS, TUNING_SEED, append, best_rate, stored
+from small_tasks import CONTEXT, TASKS, TUNING_SEED, append, best_rate, stored
 from tqdm import tqdm
 
 from rscd_nb.algorithms.simulate import make_workers
@@ -38,12 +38,12 @@ SCHEDULES: dict[int, dict[str, Any]] = {  # by machines: what sync_every="auto" 
 
 def train(task: str, method: str, machines: int, steps: int, lr: float, seed: int) -> dict[str, float]:
     """The final score of the averaged model. A seed gives both methods the same weights and batches."""
-    settings = {"optimizer": "adamw", "beta2": 0.95, "weight_decay": 0.05, "label_smoothing": 0.0, "bn_images": 0}
+    settings: dict[str, Any] = {"optimizer": "adamw", "beta2": 0.95, "weight_decay": 0.05, "label_smoothing": 0.0}
+    settings |= {"model": "gpt", "crop": CONTEXT} if task == "GPT" else {"crop": 32}  # the shape of the inputs
     if method == STREAM:
         settings |= {"strategy": "gossip", "correct_noise": True} | SCHEDULES[machines]
-    cfg = TrainConfig(
-        **settings, simulate=machines, batch_size=machines * BATCH[task], lr=lr, epochs=8, warmup_epochs=1
-    )
+    workers = 1 if (task, method) == ("GPT", ALLREDUCE) else machines  # without BatchNorm, one large batch is the same
+    cfg = TrainConfig(**settings, simulate=workers, batch_size=machines * BATCH[task], lr=lr, epochs=8, warmup_epochs=1)
     torch.manual_seed(seed)
     parallel = make_workers(TASKS[task].model(), cfg, steps // cfg.epochs, World.from_env("cpu"))
     for batch in islice(TASKS[task].batches(cfg.batch_size, torch.Generator().manual_seed(seed)), steps):
