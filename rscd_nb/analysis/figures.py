@@ -168,7 +168,8 @@ def draw_race(
     fig, ax = plt.subplots(figsize=(8, 4), layout="constrained")
     for label, words in reached.items():
         curve = rows[rows["label"] == label].groupby("seconds")["top1"].agg(["min", "mean", "max"])
-        colour, is_variant = colour_of_label(label), "larger batch" in label
+        colour = colour_of_label("compute only" if label.startswith("one machine") else label)
+        is_variant = "larger batch" in label
         ax.fill_between(curve.index, curve["min"], curve["max"], color=colour, alpha=0.2, lw=0)
         ax.plot(curve["mean"], "--" if is_variant else "-", color=colour, marker="o", ms=3, label=f"{label}: {words}")
     ax.axhline(target, color="0.4", lw=1, ls=":")

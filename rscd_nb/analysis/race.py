@@ -10,20 +10,21 @@ import math
 
 import pandas as pd
 
-from .road_surfaces import ALLREDUCE, DECENT, HIERARCHICAL, MACHINES
+from .road_surfaces import ALLREDUCE, DECENT, HIERARCHICAL, MACHINES, ONE
 from .runs import Run
 from .statistics import interval, time_to_target
 from ..benchmarks.netbench import network_table
 
 # %% ../../nbs/analysis/race.ipynb #5d605654
-BENCHES = {256: "network-distant", 1024: "network-distant-large"}  # by global batch size
-RACERS = {  # by arm of config/study/two_machines.toml: its label, and its method in the benchmarks
+BENCHES = {256: "network-distant", 1024: "network-distant-large"}  # by the global batch size of two machines
+RACERS = {  # by arm of config/study/two_machines*.toml: its label, and its method in the benchmarks
     "race_allreduce": (ALLREDUCE, "DDP"),
     "race_hierarchical_int4": (HIERARCHICAL, "DDP by machines int4"),
     "race_powersgd8": ("PowerSGD", "DDP PowerSGD 8"),
     "race_decent_dp": (DECENT, "decent-dp one-peer-exp"),
     "race_diloco_machines": ("DiLoCo", "DiLoCo int4 {sync_every} between machines"),
     "race_gossip_machines": (MACHINES, "GossipDataParallel int2 between machines"),
+    "race_one_machine": (ONE, "compute only"),
 }
 
 # %% ../../nbs/analysis/race.ipynb #c2181f9d
@@ -38,7 +39,8 @@ def race(
         if run.record["arm"] not in RACERS or not run.setting.simulated:
             continue
         (label, method), train = RACERS[run.record["arm"]], run.record["config"]["train"]
-        about, step = {"label": label, "batch": train["batch_size"], "seed": run.seed}, timed[train["batch_size"]]
+        batch = train["batch_size"] * (2 if label == ONE else 1)  # one machine has the same batch per worker
+        about, step = {"label": label, "batch": batch, "seed": run.seed}, timed[batch]
         warm_up = train["sync_epochs"] * run.steps_per_epoch if label == "PowerSGD" else 0
         for line in run.scores:
             seconds = warm_up * step["DDP"] + (line["step"] - warm_up) * step[method.format_map(train)]

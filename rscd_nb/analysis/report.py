@@ -310,6 +310,7 @@ def write_readme(
         "](figures/": f"]({here}/figures/",
         "](analysis/method.ipynb": f"]({here}/method.md",
         "](analysis/results.ipynb": f"]({here}/results.md",
+        "](analysis/appendix.ipynb": f"]({here}/appendix.md",
     }
     for old, new in moved.items():
         page = page.replace(old, new)

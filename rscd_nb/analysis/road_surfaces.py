@@ -27,7 +27,8 @@ from ..methods import line_styles
 ALLREDUCE, HIERARCHICAL, DECENT = "All-Reduce", "hierarchical All-Reduce", "decent-dp"
 MACHINES, WORKERS = "gossip between machines", "gossip between workers"
 STREAM, DILOCO = "streaming gossip", "DiLoCo"
-LABELS = (ALLREDUCE, HIERARCHICAL, DECENT, MACHINES, WORKERS, DILOCO, STREAM)
+ONE, ONE_LONGER = "one machine", "one machine, twice the steps"
+LABELS = (ALLREDUCE, HIERARCHICAL, DECENT, MACHINES, WORKERS, DILOCO, STREAM, ONE, ONE_LONGER)
 TIMED = {  # label by method of `rscd bench network`
     "compute only": "compute only",
     "DDP": ALLREDUCE,
@@ -243,17 +244,33 @@ def runs_on_link(
     return study_runs([run for run in runs if _label(run) != STREAM or wanted.items() <= run.rule.items()], "resnet50")
 
 # %% ../../nbs/analysis/road_surfaces.ipynb #c5ee6dce
+def runs_on_one_machine(
+    runs: list[Run],  # of any settings
+    of_two: Run,  # All-Reduce on two machines
+) -> dict[tuple[str, int], Run]:  # by label and seed
+    "The runs of the same training with half the workers, each with the same batch."
+    two, labelled = of_two.setting, {}
+    half = two._replace(workers=two.workers // 2, batch=two.batch // 2)
+    for label, epochs in {ONE: two.epochs // 2, ONE_LONGER: two.epochs}.items():
+        for run in runs:
+            is_half = run.setting == half._replace(epochs=epochs, partition_seed=run.setting.partition_seed)
+            if is_half and _label(run) == ALLREDUCE:
+                labelled[label, run.seed] = run
+    return labelled
+
+# %% ../../nbs/analysis/road_surfaces.ipynb #f70a059a
 def accuracy_curves(
     runs: list[Run],  # of any settings; those of ResNet-50 with IID data are compared
     bench: dict,  # as for `measured_steps`
 ) -> pd.DataFrame:  # a row per validation: mbit, label, seed, step, seconds, top1, top5
     "Accuracy against training time on each link of the benchmark, beginning with a guess at time zero."
     runs, step = [run for run in runs if _condition(run) == (math.inf, False)], measured_steps(bench)
+    step.loc[ONE] = step.loc[ONE_LONGER] = step.loc["compute only"]
     rows = []
     for mbit in step.columns:
         schedule = chosen_schedule(bench, mbit)
         on_link = runs_on_link(runs, schedule)
-        trained = {(_label(run), run.seed): run for run in on_link}
+        trained = {(_label(run), run.seed): run for run in on_link} | runs_on_one_machine(runs, on_link[0])
         if schedule["sync_every"] == schedule["overlap"] == 1:
             trained |= {(STREAM, seed): run for (label, seed), run in trained.items() if label == MACHINES}
         for (label, seed), run in trained.items():
@@ -308,6 +325,8 @@ def ratio_text(
 # %% ../../nbs/analysis/road_surfaces.ipynb #be1d26de
 _STYLES: dict[str, dict] = line_styles([ALLREDUCE, HIERARCHICAL, DECENT, MACHINES, DILOCO]) | {
     STREAM: {"color": "black"},
+    ONE: {"color": "#737373", "linestyle": "--"},
+    ONE_LONGER: {"color": "#737373", "linestyle": ":"},
 }
 
 

@@ -53,9 +53,11 @@ class Pages(unittest.TestCase):
 
     def test_claim_without_support_stops_the_page(self):
         def spoil(run):
-            set_final_top1(run, run["record"]["final"]["top1"] - 20)
+            for line in run["metrics"]:
+                if line["kind"] == "epoch":
+                    line["top1"] -= 20
 
         edit(self.reports / DILOCO, spoil)
-        with self.assertRaisesRegex(UserError, "index.ipynb claims what the records do not say: DiLoCo ends higher"):
+        with self.assertRaisesRegex(UserError, "index.ipynb claims what the records do not say: DiLoCo is the fastest"):
             write_readme(self.reports, self.readme)
         self.assertFalse(self.readme.exists())
