@@ -249,7 +249,7 @@ website:
           - analysis/compare.ipynb
           - analysis/figures.ipynb
           - analysis/race.ipynb
-          - analysis/machines_worth.ipynb
+          - analysis/stream_race.ipynb
           - analysis/road_surfaces.ipynb
           - analysis/best_method.ipynb
           - analysis/mistakes.ipynb
