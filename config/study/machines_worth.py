@@ -5,8 +5,8 @@
     python config/study/machines_worth.py time       (3 minutes on an idle machine)
 
 Each appends to a table in runs/, and resumes from it. The trainings use simulated workers, and every machine has the
-same batch. Each method, number of machines and length gets its own learning rate, tuned on seed 0. The schedules and
-step times are those of ResNet-50 at a GPU's pace. The records are from Python 3.11.7."""
+same batch size. Each method, number of machines and length gets its own learning rate, tuned on seed 0. The schedules
+and step times are those of ResNet-50 at a GPU's pace. The records are from Python 3.11.7."""
 
 import sys
 from functools import partial
