@@ -9,6 +9,7 @@ __all__ = ['PASSING', 'PATIENCE', 'UserError', 'Stopped', 'asked_to_stop', 'stop
            'die_with_parent', 'obey_parent', 'cores']
 
 # %% ../nbs/00_core.ipynb #eb27bd70
+import atexit
 import ctypes
 import gc
 import difflib
@@ -519,6 +520,11 @@ def cores() -> int:
     return max(1, math.ceil(min(visible, _quota())))
 
 # %% ../nbs/00_core.ipynb #d7938098
+def _unfreeze_for_nanobind() -> None:
+    if any(metaclass.__module__ == "nanobind" for metaclass in type.__subclasses__(type)):
+        gc.unfreeze()
+
+
 @contextmanager
 def fast_imports() -> Iterator[None]:
     "Pause garbage collection while a program starts, and exclude the objects that exist by then from later collections."
@@ -528,3 +534,4 @@ def fast_imports() -> Iterator[None]:
     finally:
         gc.freeze()
         gc.enable()
+        atexit.register(_unfreeze_for_nanobind)
