@@ -271,7 +271,7 @@ def run_command(
     compression_rank: Annotated[Optional[int], typer.Option("--compression-rank", "--wire-rank", metavar="N", help="Rank for lowrank and powersgd.", min=1)] = None,
     topology: Annotated[Optional[str], typer.Option(metavar="NAME", help="Gossip topology, e.g. ring (default: chosen by world size).")] = None,
     order: Annotated[Optional[str], typer.Option(help="Mix before the next forward pass (atc) or update (awc).")] = None,
-    sync_every: Annotated[Optional[str], typer.Option(metavar="N", help="Steps between exchanges of each parameter, or auto (gossip, diloco): as few as the link allows without waiting.")] = None,
+    sync_every: Annotated[Optional[str], typer.Option(metavar="N", help="Steps between exchanges of each parameter, or auto for streaming gossip or DiLoCo: as few as the link allows without waiting.")] = None,
     rounds_per_step: Annotated[Optional[int], typer.Option(metavar="N", help="Gossip rounds per step (default: 1; for more than four replicas, try half of their log2).", min=1)] = None,
     uncorrected: Annotated[bool, typer.Option("--uncorrected", help="Never fall back to gradient averaging, and do not rescale Adam's second moment.")] = False,
     timeout: Annotated[Optional[float], typer.Option(metavar="SECONDS", help="Timeout for an unresponsive worker (default: 600).", min=1)] = None,

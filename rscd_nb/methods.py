@@ -199,7 +199,6 @@ _SETTINGS = {  # in a key -> for a reader
     r"(\d+) rounds": r"\1 gossip rounds",
     "every auto": "automatic schedule",
     "auto rounds": "automatic gossip rounds",
-    "every auto": "automatic schedule",
     "ATC|atc": "adapt-then-combine",
     "awc": "adapt-while-communicate",
     "corrected": "noise correction",

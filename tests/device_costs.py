@@ -21,7 +21,7 @@ ROWS = {  # of the table in docs/gpus.md
     "hierarchical All-Reduce, `int4`": "hierarchical_int4",
     "PowerSGD": "powersgd",
     "gossip": "gossip",
-    "gossip, streamed": "stream",
+    "streaming gossip": "stream",
     "gossip's fallback, `int4`": "unknown_optimizer",
     "local SGD": "local_sgd",
     "DiLoCo": "diloco",

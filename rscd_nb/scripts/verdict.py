@@ -32,7 +32,7 @@ class Candidate(NamedTuple):
 _INT4 = Candidate("ddp-machines", f"{METHODS['ddp-machines'].label} with int4", {"compression": "int4"})
 _PLAIN = {name: Candidate(name, method.label, {}) for name, method in METHODS.items()}
 CANDIDATES = {"ddp-machines": _PLAIN["ddp-machines"], "ddp-machines-int4": _INT4} | _PLAIN  # in the order of trials
-CANDIDATES["gossip-auto"] = Candidate("gossip", "gossip with automatic schedule", {"sync_every": "auto"})
+CANDIDATES["gossip-auto"] = Candidate("gossip", "streaming gossip", {"sync_every": "auto"})
 
 # %% ../../nbs/scripts/verdict.ipynb #a12ed34e
 _NEAR = 0.02  # of the way from the first loss to the lowest
