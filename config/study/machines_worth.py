@@ -1,7 +1,7 @@
 """What two and four machines are worth at 100 Mbit/s: how long one machine trains for the same final loss.
 
     python config/study/machines_worth.py GPT        (30 minutes on one core)
-    python config/study/machines_worth.py CIFAR-10   (90 minutes; needs the images of config/data/cifar10.toml)
+    python config/study/machines_worth.py CIFAR-10   (75 minutes; needs the images of config/data/cifar10.toml)
     python config/study/machines_worth.py time       (3 minutes on an idle machine)
 
 Each appends to a table in runs/, and resumes from it. The trainings use simulated workers, and every machine has the
