@@ -195,6 +195,8 @@ website:
           - training/resuming.ipynb
           - training/run_summary.ipynb
           - training/pauses.ipynb
+          - training/cpu_load.ipynb
+          - training/hardware.ipynb
           - training/42_checkpoint.ipynb
           - training/agreement.ipynb
           - training/rejoin.ipynb

@@ -384,7 +384,7 @@ def _attempt(
     # decent-dp takes a GPU wherever it sees one, so a run on the CPU must not see any.
     hidden = {"CUDA_VISIBLE_DEVICES": ""} if cfg.train.device == "cpu" else {}
     try:
-        with environment_with(**hidden, RSCD_LOG_STREAM=log_stream_name()):
+        with environment_with(**hidden, RSCD_LOG_STREAM=log_stream_name(), RSCD_LAUNCHER=str(os.getpid())):
             start(str(run_dir), nproc)
     except (ChildFailedError, WorkerDied) as e:
         return Outcome.of(_why(run_dir, e, patience))

@@ -7,7 +7,7 @@ __all__ = []
 
 # %% ../../nbs/training/resuming.ipynb #d771f8cc
 import platform
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
 from ..algorithms.strategy import Parallel
@@ -15,6 +15,7 @@ from ..core import UserError
 from ..data.dataset import RoadData
 from ..distributed.process_group import workers_may_change
 from .checkpoint import load_checkpoint, tidy_checkpoints
+from .hardware import HardwareUse
 from .progress import Progress
 from .rejoin import rejoin, share_metrics, who_trains, with_change
 
@@ -30,6 +31,7 @@ class TrainState:
     upright: bool  # apply EXIF orientation
     batch_sizes: list[int] | None  # of each worker; None: equal
     is_new: bool  # these machines have not trained together yet; not saved
+    hardware: HardwareUse = field(default_factory=HardwareUse)
 
     def state_dict(self) -> dict:
         "The state as numbers, strings and containers of them."
@@ -38,6 +40,7 @@ class TrainState:
             "bad": [sorted(map(int, positions)) for positions in self.bad],
             "took_part": self.took_part,
             "upright": self.upright,
+            "hardware": self.hardware.state_dict(),
             "shares": self.batch_sizes and {f"rank{rank}": n for rank, n in enumerate(self.batch_sizes)},
         }
 
@@ -61,4 +64,5 @@ def resume(run_dir: Path, parallel: Parallel, data: RoadData) -> TrainState:
     bad, shares = [set(positions) for positions in saved.pop("bad", [])], saved.pop("shares", None)
     batch_sizes = list(shares.values()) if shares else None
     is_new = is_new or not parallel.steps
-    return TrainState(Progress(**saved), data.digest, bad, took_part, upright, batch_sizes, is_new)
+    hardware = HardwareUse(**saved.pop("hardware", {}))
+    return TrainState(Progress(**saved), data.digest, bad, took_part, upright, batch_sizes, is_new, hardware)

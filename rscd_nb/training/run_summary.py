@@ -13,13 +13,15 @@ from shlex import quote
 import numpy as np
 from loguru import logger
 
-from ..algorithms.simulate import check_memory
+from ..algorithms.diloco import DiLoCo
+from ..algorithms.simulate import Simulated, check_memory
 from ..algorithms.strategy import Parallel
 from ..config import Config
 from ..data.loader import loader_class
 from ..data.partition import shares
 from ..data.synthetic import recipe_of
 from ..distributed.process_group import World
+from ..distributed.topology import Topology
 from ..models.resnet50 import make_model
 from .checks import Plan, allows_uneven_batches
 from .run_warnings import accuracy_by_class, doubts_about_classes
@@ -72,6 +74,22 @@ def data_wait_warning(cfg: Config, share: float, threads: int) -> str:
         remedy += ", or data.preload to a local disk if the images are on a network"
     return f"{100 * share:.0f} % of the training time is spent waiting for data, so it measures the loader; {remedy}"
 
+# %% ../../nbs/training/run_summary.ipynb #998c5e34
+def gossip_rounds(parallel: Parallel) -> list[list[list[int]]] | None:
+    "The ranks in each group of the first 16 rounds; None without gossip, or with more than 64 workers."
+    replica = parallel.virtual[0] if isinstance(parallel, Simulated) else parallel
+    topology = getattr(replica, "topology", None)
+    if not isinstance(topology, Topology) or isinstance(replica, DiLoCo):
+        return None
+    if topology.world_size < 2 or parallel.workers > 64:
+        return None
+    sizes = parallel.machines or [parallel.workers // topology.world_size] * topology.world_size
+    ranks = np.split(np.arange(parallel.workers), np.cumsum(sizes)[:-1])
+    return [
+        [[int(rank) for member in group for rank in ranks[member]] for group in groups]
+        for groups in topology.rounds[:16]
+    ]
+
 # %% ../../nbs/training/run_summary.ipynb #f0111887
 _FINAL = ("top1", "top5", "val_loss", "train_loss", "consensus")
 
@@ -90,6 +108,7 @@ def make_record(
 ) -> dict:
     "All that a table needs to know of a finished run."
     recipe = {"recipe": number} if (number := recipe_of(cfg.data.root)) else {}  # of generated images
+    labels, classes = np.asarray(plan.data.train.labels), len(plan.data.classes)
     final, best = history[-1], max(history, key=lambda e: e["top1"])
     per_node = None if len(set(parallel.machines)) > 1 else parallel.world.local_size  # None: machines differ
     return {
@@ -101,6 +120,7 @@ def make_record(
             "split": cfg.data.split,
             "classes": list(plan.data.classes),
             "counts": plan.data.counts(),
+            "worker_counts": [np.bincount(labels[shard], minlength=classes).tolist() for shard in plan.shards],
             "digest": plan.data.digest,
             "scored": plan.data.scored,
         }
@@ -123,6 +143,7 @@ def make_record(
         "confusion": final["confusion"],  # [true class][predicted class], images
         "bytes_sent": final["bytes_sent"],  # by worker 0, to agree on a model
         **({"schedules": parallel.schedules} if parallel.schedules else {}),
+        **({"rounds": rounds} if (rounds := gossip_rounds(parallel)) else {}),
         "bad_images": {"left_out": list(plan.data.left_out), "met": bad},
         "times": {
             "train_seconds": final["train_seconds"],

@@ -33,6 +33,7 @@ from ..console import log_stream, log_to_console
 from ..core import UserError, read_jsonl, write_atomic, writing
 from ..distributed.process_group import World
 from ..launcher.progress import Pace
+from .hardware import processor_name
 from .run_code import current_edits
 
 PACKAGES = ("rscd-nb", "torch", "torchvision", "decent-dp", "nvidia-dali-cuda110", "nvidia-dali-cuda120", "nvidia-dali-cuda130")  # their versions are recorded
@@ -68,15 +69,6 @@ def _installed_commit() -> str | None:
     return origin.get("vcs_info", {}).get("commit_id") if installed else None
 
 
-def _processor() -> str:
-    "The processor's name, as Linux knows it."
-    try:
-        lines = Path("/proc/cpuinfo").read_text().splitlines()
-    except OSError:
-        lines = []
-    return next((line.partition(": ")[2] for line in lines if line.startswith("model name")), platform.machine())
-
-
 def _version(package: str) -> str | None:
     if package == "rscd-nb":  # what runs, wherever it lies
         return rscd_nb.__version__
@@ -98,7 +90,7 @@ def conditions() -> dict:
         "versions": {"python": platform.python_version()} | {p: _version(p) for p in PACKAGES},
         "host": platform.node(),
         "cpus": os.cpu_count(),
-        "processor": f"{_processor()}, {torch.backends.cpu.get_cpu_capability()}",
+        "processor": f"{processor_name()}, {torch.backends.cpu.get_cpu_capability()}",
     }
 
 

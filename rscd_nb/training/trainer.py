@@ -115,6 +115,7 @@ class Trainer:
         self.loaders = _attach_data(run, parallel, self.state)
         for loader in self.loaders:
             run.on_error.callback(loader.close)
+        self.state.hardware.start(run.world)
         self.checkpointer = Checkpointer(run.folder, parallel, self.state)
         if self.state.is_new and parallel.steps:  # a machine that joined would have nothing if the others were lost
             self.checkpointer.save()
@@ -188,7 +189,7 @@ class Trainer:
         record = make_record(
             run.cfg, run.plan, parallel, run.provenance, self.history, bad, took_part, seconds, name, waited
         )
-        record["edits"] = run.track.edits
+        record |= {"edits": run.track.edits} | self.state.hardware.summary()
         with raise_on_all_ranks():  # no worker reports success before the record is there
             run.track.record(record)
         log_result(record, run.duplicates)
