@@ -223,6 +223,7 @@ website:
           - jobs/52_launch.ipynb
           - jobs/parameters.ipynb
           - jobs/run_names.ipynb
+          - jobs/gpu_runs.ipynb
           - jobs/53_netlab.ipynb
           - jobs/54_slurmlab.ipynb
           - jobs/55_sweep.ipynb

@@ -15,6 +15,7 @@ import sys
 import tempfile
 import time
 import traceback
+from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from functools import partial
 from importlib import import_module
@@ -31,6 +32,7 @@ from ..core import Lock, Stopped, UserError, asked_to_stop, die_with_parent, exp
 from ..exports import warn_if_not_exported
 from ..files import project_folder
 from ..launcher.outcome import Deaths, Interrupted, Outcome, RunFailed, WorkerDied, run_attempts
+from .gpu_runs import claim_folder, local_gpu
 from .run_names import find_run, run_id
 from .stopped import mention_stopped
 from .processes import Kernel, adopt, call, execute_notebook, set_title, start_forkserver
@@ -215,11 +217,10 @@ def launch(
     begun = config_of_job(runs, cluster) if cluster else None
     if begun and f"-w{world_size}-" not in (first := begun.resolve().parent.name):
         raise UserError(f"job {cluster.job} began as {first} and has {world_size} workers now; give it as many nodes as before, by a --nodes without a range.")
-    run_dir = begun.resolve().parent if begun else run_dir  # an update of the checkout may have changed how runs are named
     leads = cluster is None or cluster.node == 0 or cluster.own_folders
-    if not cluster:
-        mention_stopped(run_dir, cfg, nproc, suffix)
-    with _stoppable(), getting_on(run_dir, cluster):
+    with _folder(cfg, run_dir, begun, cluster) as run_dir, _stoppable(), getting_on(run_dir, cluster):
+        if not cluster:
+            mention_stopped(run_dir, cfg, nproc, suffix)
         check_same_run(cfg, run_dir)
         forget_edited_modules(cfg.train)
         if _needs_no_copy(cfg, run_dir):
@@ -239,6 +240,16 @@ def launch(
     return run_dir
 
 # %% ../../nbs/jobs/52_launch.ipynb #b4c47158
+@contextmanager
+def _folder(cfg: Config, first: Path, config: Path | None, cluster: Cluster | None) -> Iterator[Path]:
+    "The run's folder for this machine's GPU. In a Slurm job the first node chooses it; with --machines, the GPUs do not matter."
+    begun = config.resolve().parent if config else None  # an update of the checkout may have changed how runs are named
+    chooses = cluster is None or (cluster.node == 0 and not cluster.own_folders)
+    with claim_folder(first, local_gpu(cfg.train.device) if chooses else None, begun) as folder:
+        is_shared = cluster and cluster.nodes > 1 and not cluster.own_folders and cfg.train.device != "cpu"
+        yield folder.with_name(cluster.broadcast(folder.name)) if is_shared else folder
+
+
 def _finished(run_dir: Path, data) -> bool:
     "Tell whether this very experiment has a record already."
     path = run_dir / "record.json"

@@ -26,6 +26,7 @@ from ..core import UserError, check_folder, expand, nearest
 from ..data.stand_in import write_missing
 from ..data.synthetic import write_synthetic
 from ..exports import warn_if_not_exported
+from .gpu_runs import folder_for_gpu, local_gpu
 from .run_names import find_run
 from ..methods import OTHER_NAMES
 
@@ -118,7 +119,7 @@ def _place_run(cfg: Config, folder: Path | None) -> tuple[Config, Path]:
         with chdir(top):
             write_missing(cfg.data.root)
     cfg = _with_root(cfg, cfg.data.root if cfg.data.root.exists() else top / cfg.data.root)
-    folder = folder or find_run(cfg, 1, top / "runs")
+    folder = folder or folder_for_gpu(find_run(cfg, 1, top / "runs"), local_gpu(cfg.train.device))
     logger.info(f"the run folder is {folder}")
     return cfg, folder
 

@@ -63,7 +63,7 @@ def mention_stopped(
     family = run_id(cfg, processes).rsplit("-", 3)[0]  # the same data, training file and code
     for config in run_dir.parent.glob(f"{escape(family)}-[wv]*/config.toml"):
         folder, steps = config.parent, [int(path.name[5:]) for path in config.parent.glob("checkpoints/step-*[0-9]")]
-        workers = re.search(rf"-([wv])(\d+)-s\d+-[0-9a-f]{{8}}{re.escape(suffix)}$", folder.name)
+        workers = re.search(rf"-([wv])(\d+)-s\d+-[0-9a-f]{{8}}{re.escape(suffix)}(-on-.+)?$", folder.name)
         if (
             not workers
             or not steps

@@ -29,6 +29,7 @@ from ..config import OWN, Config, in_full, load_config, read_toml
 from ..core import Lock, Stopped, UserError, cores, expand, nearest, prctl, write_atomic
 from ..data.patches import PATCHES
 from ..files import locate
+from .gpu_runs import finished_for_request, folder_for_gpu, local_gpu
 from .launch import Interrupted, RunFailed, find_run, launch
 from .netlab import train_in_network
 from ..records import is_packed
@@ -149,14 +150,22 @@ def load_sweep(
     return Sweep(path, *zip(*different.values()), overrides)
 
 # %% ../../nbs/jobs/55_sweep.ipynb #876373e6
+def _folder(cfg: Config, world_size: int, runs: str | Path, network: str | None) -> Path:
+    "The folder that a run has on this machine."
+    return folder_for_gpu(find_run(cfg, world_size, runs, f"-{network}" * bool(network)), local_gpu(cfg.train.device))
+
+
 def finished(
     cfg: Config,  # the experiment
     world_size: int,  # workers
     runs: str | Path,  # folder of run folders
     network: str | None = None,  # speed of the emulated network that it is trained in
+    gpu_type: str | None = None,  # that its Slurm job asks for, by `gpu_type_of`; None: it is trained on this machine
 ) -> bool:
-    "Tell whether a run of this configuration has a record, in its folder or packed."
-    run_dir = find_run(cfg, world_size, runs, f"-{network}" * bool(network))
+    "Tell whether a run of this configuration has a record for these GPUs, in its folder or packed."
+    if gpu_type is not None:
+        return finished_for_request(find_run(cfg, world_size, runs), "" if cfg.train.device == "cpu" else gpu_type)
+    run_dir = _folder(cfg, world_size, runs, network)
     return (run_dir / "record.json").is_file() or is_packed(run_dir)
 
 # %% ../../nbs/jobs/55_sweep.ipynb #fa801328
@@ -176,7 +185,7 @@ def run_in_turn(
     for i, cfg in enumerate(sweep.configs):
         if i in todo:
             logger.info(f"run {todo.index(i) + 1} of {len(todo)}: {sweep.words(i)}")
-        elif not (run_dir := find_run(cfg, nproc, runs, f"-{network}" * bool(network))).exists():
+        elif not (run_dir := _folder(cfg, nproc, runs, network)).exists():
             folders.append(run_dir)  # packed
             continue
         try:
@@ -299,6 +308,16 @@ def workers_of(
         raise UserError(f"{script} has no '#SBATCH --nodes=N' and '#SBATCH --ntasks-per-node=N'; take one of slurm/*.sh.")
     return int(asked["nodes"]), int(asked["ntasks-per-node"])
 
+# %% ../../nbs/jobs/55_sweep.ipynb #21c12766
+def gpu_type_of(
+    script: str | Path,  # that `workers_of` has accepted
+    options: Sequence[str] = (),  # of sbatch, which go before the script's header
+) -> str:  # empty if it names none
+    "The type of GPU that a job asks for, such as A40."
+    header = re.findall(r"^#SBATCH (.*)", locate(script).read_text(errors="replace"), re.MULTILINE)
+    requests = re.findall(r"(?:--gpus(?:-per-\w+)?[= ]|-G ?|--gres[= ](?:\S*,)?gpu:?)([^\s:,]*)", " ".join([*header, *options]))
+    return requests[-1] if requests and not requests[-1].isdecimal() else ""
+
 # %% ../../nbs/jobs/55_sweep.ipynb #5c90827e
 def _sbatch(*args: str) -> str:  # the job's number; raises UserError
     try:
@@ -331,7 +350,7 @@ def submit(
 ) -> str:  # what was submitted, in words; raises UserError
     "Submit a job array and the report that waits for it."
     frozen = _frozen(sweep, runs)
-    where = hashlib.sha256(f"{workers_of(script, options)} {runs.absolute()}".encode()).hexdigest()[:6]  # with other workers, or elsewhere, they are other runs
+    where = hashlib.sha256(f"{workers_of(script, options)} {runs.absolute()}{gpu_type_of(script, options)}".encode()).hexdigest()[:6]  # with other workers or GPUs, or elsewhere, they are other runs
     busy = _in_queue(tag := f"rscd-sweep-{frozen.stem}-{where}")
     if not (cells := [i for i in cells if i not in busy]):
         return f"the runs that have not finished are already queued or running; see them with: rscd runs --runs {shlex.quote(str(runs))} --watch"

@@ -14,6 +14,7 @@ import socket
 import subprocess
 import time
 from collections.abc import Callable
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -244,6 +245,44 @@ class Cluster:
                     ) from None
                 time.sleep(0.5)
         return True
+
+    def broadcast(
+        self,
+        text: str,  # only that of the first node is used
+        timeout: float = 3600,  # seconds for all launchers to call it
+    ) -> str:  # raises UserError
+        "Return the first node's text on all nodes. Call it before workers start, as it uses their port."
+        greeting = f"rscd {self.job}\n".encode()
+        try:
+            if self.node == 0:
+                self._send_to_all(os.fsencode(text) + b"\0", greeting, timeout)
+                return text
+            self.reach(patience=timeout)
+            with socket.create_connection((self.host, self.port), timeout) as first, first.makefile("rb") as answer:
+                first.sendall(greeting)
+                if not (received := answer.read()).endswith(b"\0"):
+                    raise ConnectionError("the first node has ended")
+                return os.fsdecode(received[:-1])
+        except OSError as e:
+            raise UserError(
+                f"the nodes of job {self.job} did not all connect to {self.host}, port {self.port} "
+                f"({e.strerror or e}); check that they can connect to each other, or ask for other nodes."
+            ) from None
+
+    def _send_to_all(self, message: bytes, greeting: bytes, timeout: float) -> None:
+        "Answer only after the port is closed, so that no node takes it for the workers' rendezvous."
+        family, others = socket.AF_INET6 if ":" in self.host else socket.AF_INET, []
+        with ExitStack() as connections:
+            with socket.create_server(("", self.port), family=family) as server:
+                server.settimeout(timeout)
+                while len(others) < self.nodes - 1:
+                    other = connections.enter_context(server.accept()[0])
+                    other.settimeout(30)
+                    with suppress(OSError), other.makefile("rb") as lines:
+                        if lines.readline(len(greeting)) == greeting:  # `reach` sends nothing
+                            others.append(other)
+            for other in others:
+                other.sendall(message)
 
     def rendezvous(
         self,

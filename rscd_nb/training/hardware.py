@@ -32,12 +32,12 @@ def _meter(world: World) -> LoadMeter | None:
 
 # %% ../../nbs/training/hardware.ipynb #64e871d3
 def processor_name() -> str:
-    "The processor's model, or else its architecture."
+    "The processor's model, or else its architecture, and the vector instructions that torch uses."
+    lines = []
     with suppress(OSError):
-        for line in Path("/proc/cpuinfo").read_text().splitlines():
-            if line.startswith("model name"):
-                return line.partition(": ")[2]
-    return platform.machine()
+        lines = Path("/proc/cpuinfo").read_text().splitlines()
+    model = next((line.partition(": ")[2] for line in lines if line.startswith("model name")), platform.machine())
+    return f"{model}, {torch.backends.cpu.get_cpu_capability()}"
 
 
 def device_name(device: torch.device) -> str:

@@ -119,6 +119,33 @@ def keep_files(cfg: TrainConfig, run_dir: Path) -> None:
             if has_changed or not copy.exists():
                 write_atomic(copy, content)
 
+# %% ../../nbs/training/own_files.ipynb #05273c79
+def _used_code(modules: dict[str, ast.Module], names: set[str]) -> dict[str, str]:
+    "Each module's code, without the plain functions and classes that neither `names` nor the remaining code mention."
+
+    def is_used(node: ast.stmt) -> bool:
+        return not isinstance(node, (ast.FunctionDef, ast.ClassDef)) or bool(node.decorator_list) or node.name in names
+
+    code = {name: "\n".join(map(ast.unparse, filter(is_used, module.body))) for name, module in modules.items()}
+    words = set(re.findall(r"\w+", "\n".join(code.values())))
+    return code if words <= names else _used_code(modules, names | words)
+
+
+def file_digests(cfg: TrainConfig, run_dir: Path) -> dict[str, str]:
+    "The SHA-256 of the user's code and weights that a run has kept, by their names in `own/`."
+    own, digests, modules = run_dir / "own", {}, {}
+    for copy in (copy for field in (*OWN, "weights") for copy in own.glob(f"{field}-*")):
+        for file in copy.rglob("*.py*") if copy.is_dir() else [copy]:
+            name = str(file.relative_to(own))
+            with suppress(OSError, SyntaxError, ValueError):  # a neighbor that is never imported may be anything
+                if file.suffix == ".sha256":
+                    digests[name.removesuffix(".sha256")] = file.read_text()
+                else:
+                    modules[name] = _parsed(b"" if is_from_cell(f"{name}:") else file.read_bytes())  # named by its code
+    code = _used_code(modules, {getattr(cfg, field).rpartition(":")[2] for field in OWN})
+    digests |= {name: hashlib.sha256(text.encode()).hexdigest() for name, text in code.items()}
+    return dict(sorted(digests.items()))
+
 # %% ../../nbs/training/own_files.ipynb #a111cd7e
 _seen: dict[Path, bytes] = {}
 

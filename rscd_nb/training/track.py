@@ -80,8 +80,6 @@ def _version(package: str) -> str | None:
 # %% ../../nbs/training/43_track.ipynb #2e3d9542
 def conditions() -> dict:
     "Commit, versions and machine; no GPU is touched."
-    import torch
-
     commit, changes = _git("rev-parse", "HEAD"), _git("status", "--porcelain", "--untracked-files=no")
     installed = _installed_commit() if commit is None else None
     return {
@@ -90,7 +88,7 @@ def conditions() -> dict:
         "versions": {"python": platform.python_version()} | {p: _version(p) for p in PACKAGES},
         "host": platform.node(),
         "cpus": os.cpu_count(),
-        "processor": f"{processor_name()}, {torch.backends.cpu.get_cpu_capability()}",
+        "processor": processor_name(),
     }
 
 

@@ -28,6 +28,7 @@ from .checkpoint import drop_checkpoints, save_model
 from .loaders import Loaders, gather_bad_images, local_shards, make_loaders
 from .metrics import is_data_bound
 from .outliers import gather_outliers
+from .own_files import file_digests
 from .progress import is_batchnorm_fixed
 from .resuming import TrainState, resume
 from .run import Run
@@ -190,6 +191,8 @@ class Trainer:
             run.cfg, run.plan, parallel, run.provenance, self.history, bad, took_part, seconds, name, waited
         )
         record |= {"edits": run.track.edits} | self.state.hardware.summary()
+        if digests := file_digests(self.cfg, run.folder):
+            record["own_files"] = digests
         with raise_on_all_ranks():  # no worker reports success before the record is there
             run.track.record(record)
         log_result(record, run.duplicates)
