@@ -2,6 +2,7 @@
 
 Ruff reads the notebooks. The type checker reads the exported package as it ships, and the manual's examples."""
 
+import json
 import os
 import re
 import subprocess
@@ -9,6 +10,8 @@ import sys
 import tempfile
 import tomllib
 from pathlib import Path
+
+from rscd_nb.exports import is_added
 
 ROOT = Path(__file__).resolve().parent.parent
 BIN = Path(sys.executable).parent
@@ -31,6 +34,7 @@ def source_of(module: Path) -> str:
 def typed_files(exempt: set[str]) -> list[str]:
     """Modules of notebooks that are not exempt, and the programs of .ci."""
     modules = [path for path in sorted((ROOT / "rscd_nb").rglob("[!_]*.py")) if source_of(path) not in exempt]
+    modules = [path for path in modules if not is_added(path, ROOT)]
     modules.append(ROOT / "rscd_nb/__init__.py")
     programs = [path for path in sorted((ROOT / ".ci").glob("*.py")) if source_of(path) not in exempt]
     return [str(path.relative_to(ROOT)) for path in modules + programs]
@@ -72,6 +76,9 @@ def main() -> None:
     exempt = exempt_files()
     typed = typed_files(exempt)
     sources = ["--no-force-exclude", ".", *map(str, ROOT.glob("rscd_nb/legacy/*.py"))]  # which has no notebooks
+    added = [path for path in ROOT.glob("nbs/**/*.ipynb") if is_added(path, ROOT)]
+    patterns = [re.sub(r"[][*?{}]", "?", str(path.relative_to(ROOT))) for path in added]
+    sources += ["--config", f"extend-exclude = {json.dumps([*sorted(exempt), *patterns], ensure_ascii=False)}"]
     commands = [
         ["ruff", "check", "--quiet", *sources],
         ["ruff", "format", "--check", *sources],

@@ -23,7 +23,7 @@ import tomli_w
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, ValidationInfo, field_serializer, field_validator, model_validator
 
 import rscd_nb.chapters  # from here on, it notes which version of each chapter is imported
-from .core import UserError, expand, is_own, nearest, write_atomic
+from .core import UserError, as_file, expand, is_own, nearest, write_atomic
 from .files import locate, project_folder
 from .methods import OTHER_NAMES, default_outer_step, suited_outer_step
 
@@ -258,7 +258,9 @@ class TrainConfig(_Frozen):
 
 # %% ../nbs/01_config.ipynb #ac8a2216
 def as_text(field: str, value: Any) -> Any:
-    "FILE.py:NAME for a function or a class in a field that may name one; any other value as it is."
+    "FILE.py:NAME for a function, a class or package.module:NAME in a field that may name one; any other value as it is."
+    if field in OWN and isinstance(value, str):
+        return as_file(value)
     if field not in OWN or not callable(value):
         return value
     from rscd_nb.cells import save_definition
@@ -479,7 +481,7 @@ def in_full(
             continue
         if key in ("root", "weights"):
             found[key] = str(locate(value, named_by=path))
-        elif is_own(value):
+        elif ".py:" in (value := as_file(value, path.absolute().parents)):
             own_file, _, name = value.rpartition(":")
             found[key] = f"{locate(own_file, named_by=path)}:{name}"
     return found

@@ -15,6 +15,7 @@ import gc
 import difflib
 import errno
 import fcntl
+import importlib.util
 import json
 import math
 import multiprocessing
@@ -30,7 +31,7 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
@@ -117,8 +118,53 @@ def parse_network(
 def is_own(
     name: str,  # as in a configuration
 ) -> bool:
-    "Tell whether a name is FILE.py:NAME."
-    return ".py:" in name
+    "Tell whether a name is FILE.py:NAME or package.module:NAME."
+    return ".py:" in name or bool(re.fullmatch(r"\w+(\.\w+)*:\w+", name))
+
+# %% ../nbs/00_core.ipynb #a0529831
+def as_file(
+    name: str,  # as in a configuration
+    folders: Iterable[Path] = (),  # to search after the working directory, and before Python's path
+) -> str:
+    "FILE.py:NAME for package.module:NAME; any other name, and a module that does not exist, as it is."
+    if ".py:" in name or not is_own(name):
+        return name
+    module, _, attribute = name.partition(":")
+    top, *parts = module.split(".")
+    try:
+        spec = importlib.util.find_spec(top)  # also finds editable installations
+    except (ImportError, ValueError):
+        spec = None
+    local = [] if top == "rscd_nb" else [folder / top for folder in (Path.cwd(), *folders)]  # not another checkout
+    installed = map(Path, spec.submodule_search_locations or [(spec.origin or top).removesuffix(".py")]) if spec else ()
+    for place in (start.joinpath(*parts) for start in (*local, *installed)):
+        for file in (place / "__init__.py", place.with_suffix(".py")):
+            if os.path.isfile(file):
+                return f"{file.absolute()}:{attribute}"
+    return name
+
+
+def package_of(file: Path) -> tuple[Path, str]:
+    "The folder that a file's top-level package is in, and the name of the file's package, which is empty outside one."
+    root, parts = file.resolve().parent, []
+    while root.name.isidentifier() and os.path.isfile(root / "__init__.py"):
+        root, parts = root.parent, [root.name, *parts]
+    return root, ".".join(parts)
+
+
+def is_installed(root: Path) -> bool:
+    "Tell whether a folder is one that pip installs packages to."
+    return root.name in ("site-packages", "dist-packages")
+
+
+def _execute(path: str) -> dict:
+    "The names that a file defines. It may import its neighbours, and its package by relative imports."
+    file, (root, package) = Path(path).resolve(), package_of(Path(path))
+    folders = [] if package.partition(".")[0] == "rscd_nb" else [root] if is_installed(root) else [file.parent, root]
+    sys.path.extend(folder for folder in dict.fromkeys(map(str, folders)) if folder not in sys.path)
+    if package and is_installed(root) and file.is_file():  # may register things, which works only once
+        return vars(importlib.import_module(f"{package}.{file.stem}".removesuffix(".__init__")))
+    return runpy.run_path(path, run_name=f"{package}.<run_path>" if package else None)
 
 # %% ../nbs/00_core.ipynb #7392a662
 def find(
@@ -131,13 +177,15 @@ def find(
         return known[name]
     if key.startswith("train.") and "get_ipython" in (cells := vars(sys.modules["__main__"])) and callable(cells.get(name)):
         raise UserError(f"there is no {key} {name!r}; to use the one defined in a cell, pass {name} itself, without quotes.")
+    if not is_own(name) and ".py:" in as_file(with_colon := ":".join(name.rsplit(".", 1))) and not name.endswith(".py"):
+        raise UserError(f"there is no {key} {name!r}; did you mean {with_colon!r}?")
     if not is_own(name):
         raise UserError(f"there is no {key} {name!r}: {nearest(name, known)} For a custom one, use FILE.py:NAME.")
-    path, _, attribute = name.rpartition(":")
-    if (folder := str(Path(path).resolve().parent)) not in sys.path:
-        sys.path.append(folder)  # the file may import its neighbours
+    path, _, attribute = as_file(name).rpartition(":")
+    if not path.endswith(".py"):
+        raise UserError(f"{key}: there is no module {path}; check the name, and run nbdev_export if it comes from a notebook.")
     try:
-        contents = runpy.run_path(path)
+        contents = _execute(path)
     except OSError as e:
         raise UserError(f"{key}: cannot read {path}: {e.strerror}; check the path.") from None
     except Exception as e:

@@ -7,6 +7,8 @@ from collections.abc import Iterator
 from configparser import ConfigParser
 from pathlib import Path
 
+from rscd_nb.exports import is_added
+
 ROOT = Path(__file__).resolve().parent.parent
 PAGES = ("*.md", "*.cff", "docs/*.md", "reports/*.md", "config/**/*.toml", "settings.ini", "setup.py")
 ADDRESS = re.compile(r"(?:https?://|git@)[^\s)\"'<>`|,]+|[\w.+-]+@[\w-]+\.[\w.]+\w")
@@ -33,7 +35,7 @@ def texts() -> Iterator[tuple[str, str]]:
     """Every page: its name and its text; of notebooks the prose."""
     for path in (path for pattern in PAGES for path in sorted(ROOT.glob(pattern))):
         yield str(path.relative_to(ROOT)), path.read_text(encoding="utf-8")
-    for path in sorted((ROOT / "nbs").rglob("*.ipynb")):
+    for path in sorted(path for path in (ROOT / "nbs").rglob("*.ipynb") if not is_added(path, ROOT)):
         cells = json.loads(path.read_text(encoding="utf-8"))["cells"]
         prose = ("".join(cell["source"]) for cell in cells if cell["cell_type"] == "markdown")
         yield str(path.relative_to(ROOT)), "\n".join(prose)

@@ -9,6 +9,7 @@ from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 
 import rscd_nb
+from rscd_nb.exports import is_added
 
 PACKAGE = Path(rscd_nb.__file__).parent
 # "": rscd_nb itself
@@ -31,7 +32,8 @@ TOP = {
 
 def modules() -> dict[str, Path]:
     """Every module below TOP, by its dotted name without the package's."""
-    found = {".".join(path.relative_to(PACKAGE).with_suffix("").parts): path for path in PACKAGE.rglob("*.py")}
+    paths = [path for path in PACKAGE.rglob("*.py") if not is_added(path, PACKAGE.parent)]
+    found = {".".join(path.relative_to(PACKAGE).with_suffix("").parts): path for path in paths}
     return {name: path for name, path in found.items() if name not in TOP and not name.startswith("_project")}
 
 
@@ -92,13 +94,14 @@ class Floors(unittest.TestCase):
     """The order of FLOORS holds."""
 
     def test_every_package_has_a_floor(self):
-        self.assertEqual({name.rpartition(".")[0] for name in modules()}, set(FLOORS))
+        written = [name for name, path in modules().items() if path.stat().st_size]  # nbdev adds empty __init__.py
+        self.assertEqual({name.rpartition(".")[0] for name in written}, set(FLOORS))
 
     def test_imports_go_down(self):
         for name, path in modules().items():
             up = {target for target in imports(name, path.read_text()) if floor(target) > floor(name)}
             with self.subTest(name):
-                self.assertEqual(without_known(name, up), set())
+                self.assertEqual(without_known(name, up), set(), "move the code to a package above what it imports")
 
     def test_no_import_cycles(self):
         paths = modules() | {name: PACKAGE / f"{name}.py" for name in TOP - {"_modidx"}}

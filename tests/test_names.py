@@ -6,6 +6,8 @@ import unittest
 import lint
 import suite
 
+from rscd_nb.exports import is_added
+
 
 class Names(unittest.TestCase):
     """Only files that are exempt from the linter have a number before the name."""
@@ -13,12 +15,14 @@ class Names(unittest.TestCase):
     def test_notebooks_are_named_as_their_modules(self):
         exempt = lint.exempt_files()
         for file in {test.file for test in suite.all_tests() if test.file.endswith(".ipynb")}:
+            if is_added(suite.ROOT / file, suite.ROOT):
+                continue
             name = re.sub(r"/\d+_", "/", file) if file in exempt else file
             with self.subTest(file):
-                self.assertNotRegex(name, r"/\d")
+                self.assertNotRegex(name, r"/\d", "rename it without the number")
                 if found := re.search(r'"#\| default_exp ([\w.]+)', (suite.ROOT / file).read_text()):
                     module = found[1].replace("__init__", "package")  # nbdev skips files that begin with "_"
-                    self.assertEqual(name, f"nbs/{module.replace('.', '/')}.ipynb")
+                    self.assertEqual(name, f"nbs/{module.replace('.', '/')}.ipynb", "rename it after its module")
 
     def test_part_takes_earlier_names(self):
         self.assertLessEqual(set(suite.ALIASES), {test.name for test in suite.all_tests()})

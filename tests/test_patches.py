@@ -6,6 +6,8 @@ import unittest
 from collections.abc import Iterator
 from pathlib import Path
 
+from rscd_nb.exports import is_added
+
 PACKAGE = Path(__file__).resolve().parent.parent / "rscd_nb"
 # Their packages mean these to be set.
 SETTINGS = re.compile(
@@ -57,7 +59,7 @@ class Patches(unittest.TestCase):
     """They are in one place."""
 
     def test_modules(self):
-        for path in PACKAGE.rglob("*.py"):
+        for path in (path for path in PACKAGE.rglob("*.py") if not is_added(path, PACKAGE.parent)):
             with self.subTest(str(path.relative_to(PACKAGE))):
                 found = list(patches(path.read_text()))
                 self.assertEqual(bool(found), path.stem == "torch_patches", found)

@@ -7,6 +7,8 @@ from collections.abc import Iterator
 from importlib.util import resolve_name
 from pathlib import Path
 
+from rscd_nb.exports import is_added
+
 PACKAGE = Path(__file__).resolve().parent.parent / "rscd_nb"
 
 
@@ -22,7 +24,7 @@ def module_name(path: Path) -> str:
 MODULES = {
     module_name(path): path
     for path in PACKAGE.rglob("*.py")
-    if not is_private(path.relative_to(PACKAGE).with_suffix("").parts[0])
+    if not is_private(path.relative_to(PACKAGE).with_suffix("").parts[0]) and not is_added(path, PACKAGE.parent)
 }
 
 

@@ -8,6 +8,8 @@ import tempfile
 import unittest
 from pathlib import Path
 
+from rscd_nb.exports import is_added
+
 NOTEBOOKS = Path(__file__).resolve().parent.parent / "nbs"
 
 
@@ -34,6 +36,7 @@ def needed_from_slow_cells(notebooks: dict[str, dict]) -> set[tuple[str, str]]:
 class QuickCells(unittest.TestCase):
     def test_need_no_slow_cell(self):
         paths = [path for path in NOTEBOOKS.rglob("*.ipynb") if path.parent.name not in ("experiments", "tutorials")]
+        paths = [path for path in paths if not is_added(path, NOTEBOOKS.parent)]
         notebooks = {f"{path.parent.name}-{path.name}": json.loads(path.read_text()) for path in paths}
         self.assertGreater(len(notebooks), 100)
         self.assertEqual(needed_from_slow_cells(notebooks), set())

@@ -12,12 +12,15 @@ from pathlib import Path
 
 from test_light import named, with_requirements
 
+from rscd_nb.exports import is_added
 from rscd_nb.files import WORKING
 
 ROOT = Path(__file__).resolve().parent.parent
-NOTEBOOKS = [path for path in (ROOT / "nbs").rglob("*.ipynb") if path.parent.name[0] != "."]
+NOTEBOOKS = [path for path in (ROOT / "nbs").rglob("*.ipynb") if not is_added(path, ROOT)]
 INTEGRATIONS = ("lightning", "pytorch_lightning", "transformers")  # imported by those who have these packages
-MODULES = [path for path in (ROOT / "rscd_nb").rglob("*.py") if path.stem not in INTEGRATIONS]
+MODULES = [
+    path for path in (ROOT / "rscd_nb").rglob("*.py") if path.stem not in INTEGRATIONS and not is_added(path, ROOT)
+]
 EXECUTED = [ROOT / name for name in re.findall(r"nbs/[\w/]+\.ipynb", (ROOT / "setup.py").read_text())]  # by rscd
 PROVIDERS = packages_distributions()
 

@@ -10,6 +10,7 @@ __all__ = ['StoppedElsewhere', 'NOTEBOOK', 'run_workers', 'check_gpus', 'launch'
 import json
 import os
 import platform
+import re
 import signal
 import sys
 import tempfile
@@ -383,6 +384,12 @@ def _start(cfg: Config, nproc: int, run_dir: Path, start, restarts: int, patienc
         raise Interrupted(f"{str(e) or 'stopped by SIGINT'}; what was written so far is in {run_dir}") from None
 
 # %% ../../nbs/jobs/52_launch.ipynb #3d51a7ab
+def _wandb_paths() -> dict[str, str]:
+    "wandb's variables that hold paths, in full: the workers' kernels start beside the notebook."
+    names = [name for name in os.environ if re.fullmatch(r"WANDB_(\w*DIR|\w+_FILE|CONFIG_PATHS)", name) and os.environ[name]]
+    return {name: ",".join(os.path.abspath(os.path.expanduser(path)) for path in (os.environ[name].split(",") if name.endswith("PATHS") else [os.environ[name]])) for name in names}
+
+
 def _attempt(
     cfg: Config,
     nproc: int,
@@ -395,7 +402,7 @@ def _attempt(
     # decent-dp takes a GPU wherever it sees one, so a run on the CPU must not see any.
     hidden = {"CUDA_VISIBLE_DEVICES": ""} if cfg.train.device == "cpu" else {}
     try:
-        with environment_with(**hidden, RSCD_LOG_STREAM=log_stream_name(), RSCD_LAUNCHER=str(os.getpid())):
+        with environment_with(**hidden, **_wandb_paths(), RSCD_LOG_STREAM=log_stream_name(), RSCD_LAUNCHER=str(os.getpid())):
             start(str(run_dir), nproc)
     except (ChildFailedError, WorkerDied) as e:
         return Outcome.of(_why(run_dir, e, patience))

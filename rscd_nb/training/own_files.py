@@ -12,6 +12,7 @@ import re
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import partial
 from importlib.util import cache_from_source
 from pathlib import Path
 
@@ -19,12 +20,14 @@ from loguru import logger
 
 from ..cells import is_from_cell
 from ..config import OWN, TrainConfig
-from ..core import expand, is_own, write_atomic, writing
+from ..core import expand, is_installed, is_own, package_of, write_atomic, writing
+from ..exports import is_added
 from ..models.weights import find_weights
 
 # %% ../../nbs/training/own_files.ipynb #75c98501
 def _imported(file: Path, folder: Path) -> Iterator[Path]:
     "Paths that a file's import statements could mean, if `folder` is on the module search path."
+    is_exported = file.is_relative_to(folder / "rscd_nb")
     with suppress(OSError, SyntaxError, ValueError, IndexError):  # reported when the file is loaded
         for node in ast.walk(ast.parse(file.read_bytes())):
             if not isinstance(node, (ast.Import, ast.ImportFrom)):
@@ -35,17 +38,21 @@ def _imported(file: Path, folder: Path) -> Iterator[Path]:
                     file.parents[level - 1] if level else folder,
                     f"{module}.{alias.name}".strip(".").split("."),
                 )
-                for part in parts if parts[0] != "rscd_nb" else ():
+                for part in parts if parts[0] != "rscd_nb" or is_exported else ():
                     yield from (path / f"{part}.py", (path := path / part) / "__init__.py")
 
 
-def _neighbors(file: Path) -> dict[Path, Path]:  # full path -> path below the file's folder
-    "The modules that a file imports from its folder, directly or through one another."
-    found, folder = [file.resolve()], file.resolve().parent
+def _neighbors(file: Path) -> dict[Path, Path]:  # full path -> path below the file's folder, or else its package's
+    "The user's modules that a file imports from its folder or its package, directly or through one another."
+    found, folder, (root, package) = [file.resolve()], file.resolve().parent, package_of(file)
+    if package and is_installed(root):
+        return {}
+    home = root / package.partition(".")[0]
+    is_users = partial(is_added, project=root) if package and home.name == "rscd_nb" else bool
     for module in found:
-        new = set(_imported(module, folder)) - set(found)
-        found += sorted(path for path in new if path.is_relative_to(folder) and path.is_file())
-    return {path: path.relative_to(folder) for path in found[1:]}
+        new = {*_imported(module, folder), *_imported(module, root)} - set(found)
+        found += sorted(path for path in new if path.is_relative_to(home) and path.is_file() and is_users(path))
+    return {path: path.relative_to(folder if path.is_relative_to(folder) else root) for path in found[1:]}
 
 # %% ../../nbs/training/own_files.ipynb #d78fa049
 def code_files(cfg: TrainConfig) -> dict[str, Path]:

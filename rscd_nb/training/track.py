@@ -184,18 +184,21 @@ def start_wandb(
         import wandb
 
         git = {"disable_git": True, "git_commit": _git("rev-parse", "HEAD")}  # wandb itself would take any repository around the run's folder, and its address
-        settings = wandb.Settings(console="off", save_code=False, init_timeout=8, finish_timeout=UPLOAD, finish_timeout_raises=True, **git)
-        about = {"project": "rscd-nb", "id": _wandb_id(run_dir), "name": run_dir.name, "dir": str(run_dir), "config": cfg.public, "settings": settings}
+        usual = {"console": "off", "save_code": False, "init_timeout": 8, "finish_timeout": UPLOAD, "finish_timeout_raises": True, **git}
+        settings = wandb.Settings(**{name: value for name, value in usual.items() if not os.environ.get(f"WANDB_{name.upper()}")})
+        about = {"project": "rscd-nb", "id": _wandb_id(run_dir), "name": run_dir.name, "dir": str(run_dir)}
+        about = {name: os.environ.get("WANDB_RUN_ID" if name == "id" else f"WANDB_{name.upper()}") or value for name, value in about.items()}  # an argument would override wandb's variable
+        about |= {"config": cfg.public, "settings": settings}
         mode = os.environ.get("WANDB_MODE") or ("online" if wandb.login(verify=False, prompt=False) else "offline")
         if mode == "online":
             server, why = wandb.setup().settings.base_url, "does not answer"
             if _answers(f"{server}/healthz", 5):
                 try:
-                    return wandb.init(mode=mode, resume="allow", **about)
+                    return wandb.init(mode=mode, resume=os.environ.get("WANDB_RESUME") or "allow", **about)
                 except Exception as e:
                     why = f"refuses the run: {_public(e)}"
                     wandb.teardown()  # it would hold on to the run's name
-            logger.warning(f"wandb's server {_public(server)} {why}; the run is kept offline: upload it with wandb sync {shlex.quote(f'{run_dir}/wandb')}")
+            logger.warning(f"wandb's server {_public(server)} {why}; the run is kept offline: upload it with wandb sync {shlex.quote(os.path.join(about['dir'], 'wandb'))}")
             mode = "offline"
         return wandb.init(mode=mode, **about)
     except Exception as e:  # whatever happens there, training goes on
@@ -215,7 +218,7 @@ def _take_over(run, lines: list[dict]) -> None:
         _tell_wandb(run, line)
     own = Path(run.dir).parent
     for folder in own.parent.glob(f"*run-*-{run.id}"):
-        if folder != own:
+        if folder != own and not os.environ.get("WANDB_RUN_ID"):  # other runs may have the id that a user has set
             shutil.rmtree(folder, ignore_errors=True)
 
 
