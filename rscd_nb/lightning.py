@@ -16,6 +16,7 @@ import torch
 from torch import Tensor, nn
 
 from .distributed.data_parallel import GossipDataParallel
+from .distributed.lightning_stop import stop_without_broadcast
 
 # %% ../nbs/lightning.ipynb #60f842ec
 _Base: Any = object  # a DDPStrategy, which comes next among the bases of those that inherit from this
@@ -52,7 +53,9 @@ class GossipMethods(_Base):
 
     def _setup_model(self, model: nn.Module) -> GossipDataParallel:
         "The wrapped module. Before Lightning 2.1 it comes in a wrapper of theirs."
-        return GossipDataParallel(model, **self._ddp_kwargs)
+        wrapped = GossipDataParallel(model, **self._ddp_kwargs)
+        stop_without_broadcast(model)
+        return wrapped
 
     def pre_backward(self, closure_loss: Tensor) -> None:
         "Nothing: DDP would prepare for gradients of others."

@@ -318,6 +318,33 @@ def accelerator_state() -> Any:  # None: there is no Accelerator
     module: Any = sys.modules.get("accelerate.state")
     return module.AcceleratorState() if module and module.AcceleratorState._shared_state else None
 
+# %% ../nbs/torch_patches.ipynb #4502e0c5
+def lightning_trainer(module: Any) -> Any:  # None: there is none
+    "Return the trainer of a `LightningModule`, which may be inside a wrapper. Does not import Lightning."
+    trainers = (vars(inner).get("_trainer") for inner in module.modules())
+    return next((trainer for trainer in trainers if "_signal_connector" in getattr(trainer, "__dict__", ())), None)
+
+
+def lightning_package(trainer: Any) -> str:
+    "Return the name of a trainer's package: lightning.pytorch or pytorch_lightning."
+    return type(trainer._signal_connector).__module__.partition(".trainer.")[0]
+
+
+@contextmanager
+def redirect_sigterm(trainer: Any, handler: Callable) -> Generator[None]:
+    "Inside, a trainer registers `handler` for SIGTERM in place of its own, and does not broadcast the signal."
+    connector, loop = vars(trainer._signal_connector), vars(trainer.fit_loop.epoch_loop)
+    connector["_sigterm_notifier_fn"], loop["_broadcast_sigterm_tensor"] = handler, lambda: None
+    try:
+        yield
+    finally:
+        del connector["_sigterm_notifier_fn"], loop["_broadcast_sigterm_tensor"]
+
+
+def set_received_sigterm(trainer: Any) -> None:
+    "Have a trainer raise `SIGTERMException` after the current batch."
+    trainer._signal_connector.received_sigterm = True
+
 # %% ../nbs/torch_patches.ipynb #bda74a75
 def can_fork_forkserver() -> bool:
     "Tell whether there is no forkserver yet, and `fork_forkserver` knows this Python."

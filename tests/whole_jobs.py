@@ -2,10 +2,14 @@
 
 The model has ResNet-50's tensors and sleeps instead of computing. Tensors and bandwidth are scaled down alike, so that
 messages take as long as ResNet-50's while the CPUs have little to do. The GPU's time for compression is left out.
-A job is timed from the wrapper's construction to its last step or evaluation, in new processes."""
+A job is timed from the wrapper's construction to its last step or evaluation, in new processes. With
+Lightning, the time begins with `fit`, and the single machine runs Lightning too."""
 
+import logging
+import os
 import sys
 import time
+import warnings
 from statistics import median
 from typing import Any, NamedTuple
 
@@ -30,6 +34,8 @@ class Case(NamedTuple):
     optimizer: str = "AdamW"
     slowdown: float = 1.0  # of the second machine, whose batch is that much smaller
     exchanges: bool = True  # False: no wrapper, so that only the loop's own collectives use the link
+    lightning: bool = False  # whether Lightning runs the loop, with `GossipStrategy` and without logging
+    final_mean: bool = False  # whether the time includes the exact mean that `fit` leaves in the module
 
 
 CASES = {
@@ -42,6 +48,8 @@ CASES = {
     "bare loop, 40 ms": Case(latency=0.04),
     "collective, 40 ms": Case(latency=0.04, reduces_loss=True),
     "collective, 40 ms, no exchange": Case(latency=0.04, reduces_loss=True, exchanges=False),
+    "Lightning, 40 ms": Case(latency=0.04, lightning=True),
+    "Lightning, 40 ms, final mean": Case(latency=0.04, lightning=True, final_mean=True),
     "short steps, 300 Mbit/s, 40 ms": Case(300, 0.04, step=0.045),
 }
 
@@ -100,11 +108,53 @@ def job(case: Case) -> tuple[float, float]:
     return seconds, (before + seconds_alone(case)) / 2 * STEPS * sum(sizes) / BATCH
 
 
+def fit(case: Case, steps: int, is_alone: bool) -> list[float]:
+    """Train with Lightning. Return the times at which `fit` began, each step ended, and `fit` ended."""
+    import lightning
+
+    from rscd_nb.lightning import GossipStrategy
+
+    class Module(lightning.LightningModule):
+        def __init__(self) -> None:
+            super().__init__()
+            self.sleeper = Sleeper(case.step / BATCH)
+
+        def training_step(self, batch: list[int], index: int) -> Tensor:
+            return self.sleeper(batch)
+
+        def on_train_batch_end(self, *args: Any) -> None:
+            times.append(time.perf_counter())
+
+        def configure_optimizers(self) -> torch.optim.Optimizer:
+            return torch.optim.AdamW(self.parameters(), fused=True)
+
+    quiet = dict.fromkeys(["logger", "enable_checkpointing", "enable_progress_bar", "enable_model_summary"], False)
+    machines = {} if is_alone else {"strategy": GossipStrategy(sync_every="auto"), "num_nodes": 2}
+    trainer = lightning.Trainer(accelerator="cpu", devices=1, max_epochs=1, **machines, **quiet)
+    module, batches = Module(), [[step] * BATCH for step in range(steps)]
+    dist.barrier()
+    times = [time.perf_counter()]
+    trainer.fit(module, iter(batches))
+    return [*times, time.perf_counter()]
+
+
+def lightning_job(case: Case) -> tuple[float, float]:
+    """As `job`, with Lightning."""
+    os.environ["NODE_RANK"] = os.environ["RANK"]
+    logging.disable(logging.WARNING)
+    warnings.simplefilter("ignore")
+    dist.init_process_group("gloo")
+    before, times, after = fit(case, 45, True), fit(case, STEPS, False), fit(case, 45, True)
+    ends = [None, None]
+    dist.all_gather_object(ends, times[-1 if case.final_mean else -2] - times[0])
+    return max(ends), (before[45] - before[5] + after[45] - after[5]) / 80 * STEPS * 2
+
+
 def speedup(case: Case) -> float:
     with network(2, None, case.latency) as net:
         net.use_reno()
         net.limit(case.mbit / SCALE, SCALE)
-        seconds, alone = net.run_workers(job, case)[0]
+        seconds, alone = net.run_workers(lightning_job if case.lightning else job, case)[0]
     return alone / seconds
 
 

@@ -22,6 +22,7 @@ from torch.nn.parallel import DistributedDataParallel
 import rscd_nb
 from ..core import UserError
 from ..distributed.ddp_interface import original_ddp, picklable, take_attributes
+from ..distributed.lightning_stop import stop_without_broadcast
 from ..distributed.methods import ddp_arguments, parallelize, use_method
 from ..torch_patches import replace_ddp_members, wrap_ddp_init
 
@@ -76,6 +77,7 @@ class _Methods:
         self.module = module
         _tell_of_layers(module)
         self.__dict__["_gossip"] = parallelize(module, **_gossip_arguments(given), **self._gossip_options)
+        stop_without_broadcast(module)
         self.output_device = given.get("output_device")
         take_attributes(self, original_ddp(module, self._gossip.process_group))  # ty: ignore[invalid-argument-type]
 
