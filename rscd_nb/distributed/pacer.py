@@ -29,7 +29,7 @@ from rscd_nb.distributed.auto_schedule import (
 from rscd_nb.distributed.bucket import GossipBucket
 from rscd_nb.distributed.link import LinkMeter
 from rscd_nb.distributed.schedule import Schedule
-from rscd_nb.distributed.script_collectives import CollectiveTimer, Site
+from rscd_nb.distributed.script_collectives import CollectiveTimer, Site, advice_by_cure
 from rscd_nb.distributed.speed_advisor import SpeedAdvisor
 from rscd_nb.distributed.timing import StepMeter
 from rscd_nb.distributed.topology import make_topology
@@ -71,7 +71,7 @@ def _combine(replicas: list[Measurement]) -> Measurement:
 _FIRST_WINDOW, _WINDOW, _PROBE_EVERY = 7, 16, 64  # steps
 _TYPICAL_STEP = 0.05  # seconds; a guess that is too long would make training wait
 _PATIENCE = 3  # windows
-_named: set[Site] = set()  # by any pacer of this process
+_named: set[str] = set()  # the cures that any pacer of this process has named
 
 
 class Pacer:
@@ -96,7 +96,7 @@ class Pacer:
         self._advisor, self._needs_outer_step, self._has_warned = advisor, needs_outer_step, False
         self.is_blocked = False  # whether the script's collectives took a noticeable time in the latest window
         self._collectives, self._blocked_windows = CollectiveTimer(workers.device), 0
-        self._costliest: Site | None = None  # of those collectives
+        self._blocked_at = Counter[Site]()  # seconds in those collectives
         self.link = LinkMeter(workers.device, workers.process_group)
         self._begin_window(0)
         assert workers.link
@@ -118,8 +118,7 @@ class Pacer:
         "End a window, and return this replica's times."
         times, sites = self.steps.read(wait=True), self._collectives.read()
         blocked, (transits, byte_time) = [float(seconds.total()) for seconds in sites], self.link.read(step)
-        usual = sum(sorted(sites, key=Counter.total)[:-1], Counter[Site]())
-        self._costliest = usual.most_common(1)[0][0] if usual else None
+        self._blocked_at = sum(sorted(sites, key=Counter.total)[:-1], Counter[Site]())
         self.steps = StepMeter(self._workers.device)
         self._collectives.clear()
         return _summarize(*times, blocked, transits, byte_time, is_first=not self.history)
@@ -176,9 +175,10 @@ class Pacer:
         "Warn once if the script's collectives have taken over a tenth of the time in some windows in a row."
         share = measured.blocked / (measured.step + measured.wait + measured.blocked)
         self._blocked_windows = self._blocked_windows + 1 if share > 0.1 else 0
-        if self._blocked_windows >= _PATIENCE and self._costliest and self._costliest not in _named:
-            _named.add(self._costliest)
-            self._log("WARNING", _BLOCKED.format(100 * share, *self._costliest))
+        clauses = advice_by_cure(self._blocked_at, share) if self._blocked_windows >= _PATIENCE else {}
+        if clauses.keys() - _named:
+            _named.update(clauses)
+            self._log("WARNING", _BLOCKED.format(100 * share, "; also ".join(clauses.values())))
 
     def _log(self, level: str, line: str) -> None:
         if self._workers.rank == 0:
@@ -208,7 +208,7 @@ _CAPPED = (
     f"training waits for the link {{:.0f}} % of the time, because the automatic schedule stays within sync_every="
     f"{MAX_INTERVAL} and overlap={MAX_OVERLAP} to preserve accuracy; a larger batch or gradient accumulation helps"
 )
-_BLOCKED = "training waits {:.0f} % of the time for the script's own collectives, mostly at {}; {}"
+_BLOCKED = "training waits {:.0f} % of the time for the script's own collectives, mostly {}"
 
 
 def _entry(step: int, schedule: Schedule, now: Conditions) -> dict[str, Any]:
