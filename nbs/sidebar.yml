@@ -98,6 +98,7 @@ website:
           - distributed/auto_schedule.ipynb
           - distributed/pacer.ipynb
           - distributed/script_collectives.ipynb
+          - distributed/lightning_stop.ipynb
           - distributed/held_exchange.ipynb
           - distributed/link.ipynb
           - distributed/timing.ipynb
@@ -124,6 +125,8 @@ website:
           - distributed/edit_log.ipynb
           - distributed/loaded_weights.ipynb
           - distributed/loop_check.ipynb
+          - distributed/same_gradients.ipynb
+          - distributed/advice.ipynb
           - distributed/fallback_cost.ipynb
           - distributed/buffers.ipynb
           - distributed/input_history.ipynb

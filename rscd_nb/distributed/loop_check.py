@@ -29,6 +29,7 @@ from .buffers import Buffers
 from .collectives import BackwardPasses, GradientMean
 from .fallback_cost import TIMED_PASSES, FirstSteps, fallback_seconds, is_link_bound
 from .process_group import gather
+from .same_gradients import LAST_SAMPLED_PASS, SAMPLE_SIZE, SameGradients
 from .workers import Workers
 from ..torch_patches import latest_scaler
 
@@ -93,6 +94,12 @@ def _rows(tensors: Sequence[Tensor | None], device: torch.device) -> Tensor:  # 
     return torch.stack(
         [t.detach().take(_places(t.numel(), device)).float() if t is not None and t.numel() else nothing for t in dense]
     )
+
+
+def _gradient_sample(weights: Sequence[Tensor]) -> list[float]:
+    "Return a few elements of the gradients, from all over the model."
+    chosen = weights[:: math.ceil(len(weights) / SAMPLE_SIZE) | 1]  # an odd stride takes both weights and biases
+    return _rows([p.grad for p in chosen], weights[0].device)[:, : SAMPLE_SIZE // len(chosen)].flatten().tolist()
 
 
 def _factor(before: Tensor, after: Tensor) -> float | None:
@@ -264,7 +271,7 @@ class Reports:
         self._workers = workers
         self.has_ended = False  # True once a rank has run out of batches
         self.previous: int | None = None  # the backward pass of this rank's latest report
-        self._has_warned = False
+        self._has_warned, self._same_gradients = False, SameGradients()
         self._fetched: dict[int, list[Any] | None] = {}  # reports, by backward pass
 
     def _keys(self, passes: int) -> list[str]:
@@ -295,7 +302,17 @@ class Reports:
         if (warning := unlike_rates(reports)) and not self._has_warned and workers.rank == 0:
             self._has_warned = True
             logger.warning(warning)
+        if workers.rank == 0 and all("sample" in report for report in reports):
+            firsts = workers.machine.firsts if workers.machine else range(workers.size)
+            self._same_gradients.add({rank: reports[rank]["sample"] for rank in firsts})
+        if asked >= LAST_SAMPLED_PASS:
+            self.warn_of_same_gradients()
         return reports
+
+    def warn_of_same_gradients(self) -> None:
+        "Warn if two replicas had the same gradients in all reports so far."
+        if warning := self._same_gradients.warning():
+            logger.warning(warning)
 
     def end(self, passes: int) -> None:
         "Post None in place of all later reports, because this rank has run out of batches."
@@ -354,11 +371,13 @@ def _share_loss_scale(params: Sequence[Tensor], workers: Workers) -> None:
 # %% ../../nbs/distributed/loop_check.ipynb #8c900d58
 _APART = 10  # the most backward passes by which ranks are expected to differ
 _FORCE = "pass correct_noise=False (rscd run --uncorrected), which may learn worse"
+_OTHER_OPTIMIZER = "use torch's AdamW or SGD"
 _WAYS_OUT = {
     _ELSEWHERE: "give the model's own parameters to the optimizer",
     _CHANGED: f"clip with clip_grad_norm_ only, or {_FORCE}",
     _TURNS: _FORCE,
-    _UNCORRECTED: f"use AdamW or SGD, or {_FORCE}",
+    _UNCORRECTED: f"{_OTHER_OPTIMIZER}, or {_FORCE}",
+    "torch's ZeroRedundancyOptimizer": "use the optimizer that it wraps directly",
 }
 
 
@@ -456,6 +475,8 @@ class GradientSharing:
             return
         may_wait = self.are_averaged or self.may_end_early or self.passes == 1
         report = check.report(params) | {"step": self._first_steps.shortest if check.streamable else 0.0}
+        if self.passes <= LAST_SAMPLED_PASS and not self.are_averaged:
+            report["sample"] = _gradient_sample(params)
         if not (reports := self._reports.exchange(self.passes, report, may_wait)):
             return
         if self.passes == 1:
@@ -471,6 +492,7 @@ class GradientSharing:
         if against and is_final:
             self.against = against
             self._warn(against, params)
+            self._reports.warn_of_same_gradients()  # there are no more reports
 
     def _try_streaming(self, reports: Sequence[dict[str, Any]], params: Sequence[Tensor]) -> str:
         "Accept a streamable optimizer if the fallback would wait for the link. Otherwise return the reason."
@@ -508,7 +530,7 @@ class GradientSharing:
     def _warn(self, reason: str, params: Sequence[Tensor]) -> None:
         line = f"falling back to All-Reduce with {self.compression} gradients: {reason}"
         if is_link_bound(cost := self._cost(params)):
-            way_out = next((way for start, way in _WAYS_OUT.items() if reason.startswith(start)), "use AdamW or SGD")
+            way_out = next((way for start, way in _WAYS_OUT.items() if reason.startswith(start)), _OTHER_OPTIMIZER)
             line += f". That takes about {cost:.2g} s per step on this link; to stream instead, {way_out}"
         if self.workers.rank == 0:
             logger.warning(line)

@@ -41,7 +41,7 @@ from rscd_nb.distributed.weight_edits import WeightEdits
 def _log_correction(workers: int) -> None:
     logger.info(
         f"Adam's second moment and clip_grad_norm_ are rescaled to match All-Reduce over {workers} workers; "
-        "correct_noise=False disables this"
+        "correct_noise=False (rscd run --uncorrected) disables this"
     )
 
 
@@ -51,16 +51,24 @@ class NoiseCorrection:
     def __init__(self, engine: GossipEngine, gradients: GradientSharing) -> None:
         self._engine, self._gradients = engine, gradients
         self.is_applied = False  # in the current step
+        self._may_log = engine.workers.rank == 0
 
     @property
     def _is_active(self) -> bool:
         return self._engine.corrects_noise and not (self._gradients.are_averaged or self._gradients.streams)
 
+    @property
+    def _has_schedule(self) -> bool:
+        "Whether it is known yet if an outer step replaces the correction."
+        options = self._engine.options
+        return not options.streams or bool(self._engine.schedules if options.is_auto else self._engine.buckets)
+
     def _observe(self, loss_scale: Tensor | None = None) -> None:
         if self._gradients.are_new:
             self._engine.observe_noise(loss_scale)
             self._gradients.are_new = False
-            if self._engine.workers.rank == 0:
+            if self._may_log and self._has_schedule:
+                self._may_log = False
                 _log_correction(self._engine.workers.models)
 
     def norm_ratio(self, weights: list[Tensor]) -> Tensor | float:

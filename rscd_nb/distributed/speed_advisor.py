@@ -6,6 +6,7 @@
 __all__ = []
 
 # %% ../../nbs/distributed/speed_advisor.ipynb #02786c12
+import sys
 from collections.abc import Sequence
 from statistics import median
 
@@ -13,6 +14,7 @@ from loguru import logger
 
 from rscd_nb.distributed.batch_sizes import BatchSizes
 from rscd_nb.distributed.workers import Workers
+from rscd_nb.torch_patches import accelerator_state
 
 # %% ../../nbs/distributed/speed_advisor.ipynb #b37cc03d
 def balanced_sizes(
@@ -27,6 +29,15 @@ def balanced_sizes(
 
 # %% ../../nbs/distributed/speed_advisor.ipynb #90836bb5
 _RATIO, _WINDOWS = 1.25, 4
+
+
+def _framework_note() -> str:
+    "Return what else a script must do if its framework shards the data itself."
+    if accelerator_state():
+        return "; do not pass that loader to accelerator.prepare, and in a Trainer return it from get_train_dataloader"
+    if sys.modules.keys() & {"lightning", "pytorch_lightning"}:
+        return "; give Lightning's Trainer use_distributed_sampler=False"
+    return ""
 
 
 class SpeedAdvisor:
@@ -69,5 +80,5 @@ class SpeedAdvisor:
         logger.warning(
             f"training waits for {host} ({ranks}), which computes {1e3 * max(computing):.0f} ms per step where the "
             f"fastest takes {1e3 * min(computing):.0f} ms; to balance them, give the DataLoader "
-            f"batch_sampler=rscd_nb.DistributedBatchSampler(dataset, {argument}"
+            f"batch_sampler=rscd_nb.DistributedBatchSampler(dataset, {argument}{_framework_note()}"
         )
