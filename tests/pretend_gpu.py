@@ -3,7 +3,8 @@
 Its tensors are plain `torch.Tensor`s on the device "pretend", so views, `p.data = ...`, version counters, storage use
 counts, autograd and DDP's reducer are torch's own. Each operation runs the CPU's kernel on the same memory. Like CUDA,
 it refuses mixed devices, and it counts kernels, host synchronizations and bytes. Work is done when it is queued, so a
-missing wait between streams goes unnoticed.
+missing wait between streams goes unnoticed. But streams are ordered: events and blocking operations wait for the
+collectives that are ahead of them on their stream, and every thread starts on the default stream.
 
 `install()` changes torch for the rest of the process: call it in a worker, before the first backward pass.
 """
@@ -15,7 +16,7 @@ import warnings
 import weakref
 from collections import Counter
 from collections.abc import Callable, Generator, Iterable
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from functools import partial, wraps
 from typing import Any
 
@@ -154,7 +155,7 @@ def _count(name: str, args: tuple, tensors: list[Tensor]) -> None:
     else:
         is_waiting = name in _WAITS
     if is_waiting:
-        waits[where()] += 1
+        current_stream().synchronize()
     elif name not in _NO_KERNEL:
         kernels[where()] += _foreach_kernels(name, args) if name.startswith("_foreach_") else 1
 
@@ -195,7 +196,10 @@ def _copy(source: Tensor, target: Tensor, non_blocking: bool = False) -> Tensor:
     """A copy to or from the host blocks it, unless it is `non_blocking` and does not end in pageable memory."""
     is_inside = is_pretend(source) and is_pretend(target)
     is_queued = is_inside or non_blocking and (is_pretend(target) or _is_pinned(target))
-    (kernels if is_queued else waits)[where()] += 1
+    if is_queued:
+        kernels[where()] += 1
+    else:
+        current_stream().synchronize()
     on_host(target).copy_(on_host(source))
     return target
 
@@ -324,21 +328,28 @@ def _patch_torch() -> None:
 # `torch.pretend`, the counterpart of `torch.cuda`
 
 
+def _wait_on_host(ends: list[threading.Event]) -> None:
+    waits[where()] += 1
+    for end in ends:
+        end.wait()
+
+
 class Event:
     is_behind = False  # True: the device reaches no event until the host waits for it
 
     def __init__(self, enable_timing: bool = False, blocking: bool = False) -> None:
         self._has_timing, self._time, self._is_reached = enable_timing, 0.0, True
+        self.behind: list[threading.Event] = []  # what its stream was waiting for when it was recorded
 
-    def record(self, stream: Any = None) -> None:
-        self._time, self._is_reached = time.perf_counter(), False
+    def record(self, stream: "Stream | None" = None) -> None:
+        self._time, self._is_reached, self.behind = time.perf_counter(), False, (stream or current_stream()).blockers()
 
     def query(self) -> bool:
-        self._is_reached |= not Event.is_behind
+        self._is_reached |= not Event.is_behind and all(end.is_set() for end in self.behind)
         return self._is_reached
 
     def synchronize(self) -> None:
-        waits[where()] += 1
+        _wait_on_host(self.behind)
         self._is_reached = True
 
     def elapsed_time(self, later: "Event") -> float:
@@ -348,14 +359,34 @@ class Event:
 
 
 class Stream:
+    """Keeps the ends of the collectives that its next work must wait for."""
+
     def __init__(self, device: Any = None) -> None:
-        self.device = device
+        self.device, self._lock = device, threading.Lock()
+        self._blockers: list[threading.Event] = []
+
+    def blockers(self) -> list[threading.Event]:
+        return [end for end in self._blockers if not end.is_set()]
+
+    def block_until(self, ends: list[threading.Event]) -> None:
+        with self._lock:
+            self._blockers = [*self.blockers(), *ends]
 
     def wait_event(self, event: Event) -> None:
-        assert isinstance(event, Event)
+        self.block_until(event.behind)
 
     def wait_stream(self, stream: "Stream") -> None:
-        assert isinstance(stream, Stream)
+        self.block_until(stream.blockers())
+
+    def synchronize(self) -> None:
+        _wait_on_host(self.blockers())
+
+
+_default_stream = Stream()
+
+
+def current_stream() -> Stream:
+    return getattr(_thread, "stream", _default_stream)
 
 
 def is_current() -> bool:
@@ -364,7 +395,18 @@ def is_current() -> bool:
 
 
 class _Module(backend_registration._DummyBackendModule):
-    Event, Stream, current_stream, stream = Event, Stream, Stream, nullcontext
+    Event, Stream = Event, Stream
+
+    def current_stream(self, device: Any = None) -> Any:
+        return current_stream()
+
+    @contextmanager
+    def stream(self, stream: Any) -> Generator[None]:
+        before, _thread.stream = current_stream(), stream
+        try:
+            yield
+        finally:
+            _thread.stream = before
 
     def get_amp_supported_dtype(self) -> list[torch.dtype]:
         return [torch.float16, torch.bfloat16]

@@ -2,7 +2,7 @@
 
 A communicator runs one kernel at a time. Kernels start in program order across communicators, as with
 NCCL_LAUNCH_ORDER_IMPLICIT=1, so one that is queued holds up all later ones. Synchronizing the device waits for all of
-them. Where a real GPU would wait for a kernel, the host does."""
+them. Waiting for a kernel blocks the current stream, as with NCCL, and also the host."""
 
 import threading
 from collections.abc import Callable
@@ -36,6 +36,7 @@ class _Kernel:
     def launch(self) -> None:
         before = _unfinished[:] = [kernel for kernel in _unfinished if not kernel.ended.is_set()]
         turn = [kernel.ended if kernel.communicator == self.communicator else kernel.started for kernel in before]
+        turn += pretend_gpu.current_stream().blockers()
         _unfinished.append(self)
         threading.Thread(target=self._run, args=(turn,), daemon=True).start()
 
@@ -80,6 +81,7 @@ class _Work(dist.Work):
         self._kernel, self._result, self._used = kernel, result, used
 
     def wait(self, timeout: Any = None) -> bool:
+        pretend_gpu.current_stream().block_until([self._kernel.ended])
         self._kernel.ended.wait()
         self._used = []
         if self._kernel.error:

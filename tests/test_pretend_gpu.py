@@ -3,6 +3,7 @@
 import copy
 import gc
 import io
+import threading
 import unittest
 from collections.abc import Generator
 from contextlib import contextmanager
@@ -91,6 +92,29 @@ def host_never_waits(device: torch.device) -> None:
     check.assertEqual((len(times), times), (3, sorted(times)))
 
 
+def streams_are_ordered(device: torch.device) -> None:
+    """Rank 0 is in a collective that rank 1 joins only after another thread has looked at the streams."""
+    store, x, found = dist.distributed_c10d._get_default_store(), torch.ones(1, device=device), []
+
+    def look() -> None:
+        while not pretend_gpu.current_stream().blockers():
+            threading.Event().wait(0.01)
+        side = devices.SideStream(device)
+        for event in (None, devices.record_event(device)):
+            with side.after(event):
+                found.append(devices.record_event(device).query())
+        found.append(devices.HostCopy(x).is_ready())
+        store.set("looked", "")
+        found.append(x.item())
+
+    thread = threading.Thread(target=(lambda: None) if dist.get_rank() else look)
+    thread.start()
+    store.wait(["looked"] * dist.get_rank())
+    dist.all_reduce(x)
+    thread.join()
+    check.assertEqual(found, [] if dist.get_rank() else [True, False, False, 2.0])
+
+
 def inputs_leave_the_device(device: torch.device) -> None:
     gc.collect()
     history, before, seen = InputHistory(examples=512, megabytes=1), pretend_gpu.memory["now"], []
@@ -118,7 +142,7 @@ def buffers_travel_together(device: torch.device) -> None:
 @unittest.skipIf(why_unavailable("pretend"), why_unavailable("pretend"))
 class OnWorkers(unittest.TestCase):
     def test_cases(self) -> None:
-        cases = (refusals, kernels_and_waits, storage, host_never_waits, inputs_leave_the_device)
+        cases = (refusals, kernels_and_waits, storage, host_never_waits, streams_are_ordered, inputs_leave_the_device)
         named = {case.__name__: case for case in (*cases, buffers_travel_together)}
         results = Results("pretend", named)
         for name in named:
