@@ -106,6 +106,8 @@ website:
           - distributed/kernels.ipynb
           - distributed/transport.ipynb
           - distributed/gloo_route.ipynb
+          - distributed/background.ipynb
+          - distributed/group_pool.ipynb
           - distributed/topology.ipynb
           - distributed/noise.ipynb
           - distributed/sampling.ipynb

@@ -6,7 +6,7 @@ import threading
 import unittest
 from collections import deque
 from collections.abc import Callable, Generator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 from types import SimpleNamespace
@@ -155,6 +155,38 @@ def held_and_evaluated(device: torch.device) -> tuple[bool, Tensor]:
         return is_held, flat(model.parameters())
 
 
+@contextmanager
+def as_gloo(device: torch.device) -> Generator[None]:
+    """The process groups report gloo as their backend, and send and receive in host memory."""
+    with (
+        patch.object(dist, "get_backend_config", lambda group=None: f"{device.type}:gloo"),
+        patch.object(pretend_nccl._Group, "send", lambda group, *args: group._on_host.send(*args)),
+        patch.object(pretend_nccl._Group, "recv", lambda group, *args: group._on_host.recv(*args)),
+    ):
+        yield
+
+
+def held_behind_a_barrier(backend: str, device: torch.device) -> bool:
+    """Rank 0 saves, and so needs the fragment that rank 1 holds while a collective blocks its stream."""
+    with as_gloo(device) if backend == "gloo" else nullcontext(), patch.object(Measurement, "is_blocked", True):
+        model = wrapped(device, timeout=120, **AUTO)
+        train(model, 34)
+        is_held = isinstance(model.engine.buckets[0].stream.in_flight[-1].pending, HeldExchange)
+        if dist.get_rank() == 0:
+            model.gossip_state_dict()
+        dist.all_reduce(torch.zeros(1, device=device))
+    return is_held
+
+
+def summed_by_gloo(device: torch.device) -> list[float]:
+    model = wrapped(device, topology="complete", **FIXED)
+    with on_device(device):
+        exchange = model.engine.workers.open_exchange(model.topology, 1)
+    pending = exchange.start(torch.full((2,), float(dist.get_rank()), device=device), (0, 1, 2, 3), summed=True)
+    pending.wait()
+    return [message[0].item() for message in pending.messages]
+
+
 def with_a_busy_gpu(device: torch.device) -> list[float]:
     """Two messages are enqueued while the GPU has not yet copied the first."""
     model, is_copied = wrapped(device, **FIXED), threading.Event()
@@ -218,6 +250,7 @@ class TwoGpusInEachMachine(unittest.TestCase):
             "pairs": partial(by_each_route, {"topology": "ring"}),
             "four": partial(by_each_route, {"topology": "complete"}),
             "held": held_and_evaluated,
+            "summed": summed_by_gloo,
         }
         cls.results = Results("pretend", cases, workers=4, each=2)
 
@@ -239,6 +272,9 @@ class TwoGpusInEachMachine(unittest.TestCase):
         for is_held, mean in ranks:
             self.assertTrue(is_held and torch.equal(mean, ranks[0][1]))
 
+    def test_the_route_carries_sums(self) -> None:
+        self.assertEqual(self.results["summed"], [[rank, 6] for rank in range(4)])
+
     def test_the_route_changes_no_bit(self) -> None:
         for by_gloo, by_nccl in zip(self.results["fixed"], self.results["nccl, queue"]):
             self.assertTrue(torch.equal(by_gloo["weights"], by_nccl["weights"]))
@@ -256,7 +292,12 @@ class TwoMachines(unittest.TestCase):
     @classmethod
     def setUpClass(cls) -> None:
         cases = with_a_busy_gpu, without_gloo, on_one_machine, peer_leaves
-        cls.results = Results("pretend", {case.__name__: case for case in cases}, each=1)
+        held = {f"held, {backend}": partial(held_behind_a_barrier, backend) for backend in ("nccl", "gloo")}
+        cls.results = Results("pretend", held | {case.__name__: case for case in cases}, each=1)
+
+    def test_a_held_fragment_leaves_while_the_stream_is_blocked(self) -> None:
+        for name in ("held, nccl", "held, gloo"):
+            self.assertEqual(self.results[name], [True, True], name)
 
     def test_messages_wait_for_their_copy_in_the_background_and_in_order(self) -> None:
         self.assertEqual(self.results["with_a_busy_gpu"], [[0, 1, 10, 11]] * 2)

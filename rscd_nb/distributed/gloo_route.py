@@ -12,8 +12,9 @@ import socket
 import uuid
 from collections.abc import Callable, Sequence
 from datetime import timedelta
+from functools import partial
 from itertools import count
-from threading import Event, Lock, Thread
+from threading import Event, Lock
 from typing import Any
 
 import torch
@@ -21,6 +22,7 @@ import torch.distributed as dist
 from loguru import logger
 from torch import Tensor
 
+from rscd_nb.distributed.background import close_at_exit, run_in_background
 from rscd_nb.distributed.devices import HostCopy, StepTimer, pinned_like, set_device
 from rscd_nb.distributed.process_group import gather, message_timeout
 
@@ -30,29 +32,32 @@ class HostTransfer:
 
     def __init__(
         self,
-        backend: Any,  # a `ProcessGroupGloo`
-        message: Tensor,  # (n,)
+        message: Tensor,  # (n,); its copy to the host is queued now
         inbox: dict[int, Tensor],  # a receive buffer on the message's device for each peer
+    ) -> None:
+        self.is_posted, self.timer = Event(), StepTimer()  # the timer marks the departure and the arrival
+        self._inbox, self._arrived = dict(inbox), {peer: pinned_like(buffer) for peer, buffer in inbox.items()}
+        self._device, self._copies = message.device, [HostCopy(message, may_sleep=True)]
+        self._error: Exception | None = None
+        self._has_ended = Event()
+
+    def start(
+        self,
+        backend: Any,  # a gloo process group or backend
         tag: int,
         timeout: timedelta,
         after: Event | None,  # `is_posted` of the previous transfer
     ) -> None:
-        self.is_posted, self.timer = Event(), StepTimer()  # the timer marks the departure and the arrival
-        self._inbox, self._arrived = dict(inbox), {peer: pinned_like(buffer) for peer, buffer in inbox.items()}
-        self._error: Exception | None = None
-        arguments = backend, HostCopy(message, may_sleep=True), message.device, tag, timeout, after
-        self._thread = Thread(target=self._run, args=arguments, name="transfer", daemon=True)
-        self._thread.start()
+        "Start the transfer. This queues nothing on the device, so any thread may call it."
+        self._has_ended = run_in_background(partial(self._run, backend, tag, timeout, after))
 
-    def _run(
-        self, backend: Any, copy: HostCopy, device: torch.device, tag: int, timeout: timedelta, after: Event | None
-    ) -> None:
+    def _run(self, backend: Any, tag: int, timeout: timedelta, after: Event | None) -> None:
         try:
             if after:
                 after.wait()
-            set_device(device)
+            set_device(self._device)
             works = [backend.recv([buffer], peer, tag) for peer, buffer in self._arrived.items()]
-            message = copy.value()
+            message = self._copies.pop().value()
             self.timer.mark()
             works += [backend.send([message], peer, tag) for peer in self._arrived]
             self.is_posted.set()
@@ -65,7 +70,7 @@ class HostTransfer:
 
     def wait(self) -> None:
         "Wait for the peers' messages, and queue their copies to the device. Raises the error of a failed transfer."
-        self._thread.join()
+        self._has_ended.wait()
         if self._error:
             raise self._error
         while self._arrived:
@@ -73,7 +78,7 @@ class HostTransfer:
             self._inbox.pop(peer).copy_(message, non_blocking=True)
 
 # %% ../../nbs/distributed/gloo_route.ipynb #63ee9146
-Channel = Callable[[Tensor, dict[int, Tensor]], HostTransfer]  # from a message and an inbox
+Channel = Callable[[HostTransfer], None]
 
 
 class GlooRoute:
@@ -81,7 +86,7 @@ class GlooRoute:
 
     def __init__(
         self,
-        backend: Any,  # a `ProcessGroupGloo`; None on workers that send nothing
+        backend: Any,  # a gloo process group or backend; None on workers that send nothing
         timeout: float,  # seconds, see `process_group`
     ) -> None:
         self._backend, self._timeout, self._tags = backend, message_timeout(timeout, "gloo"), count()
@@ -92,11 +97,10 @@ class GlooRoute:
         "Return a function that starts a transfer. All replicas open their channels in the same order."
         tag = next(self._tags)
 
-        def start(message: Tensor, inbox: dict[int, Tensor]) -> HostTransfer:
+        def start(transfer: HostTransfer) -> None:
             with self._lock:
-                transfer = HostTransfer(self._backend, message, inbox, tag, self._timeout, self._latest)
+                transfer.start(self._backend, tag, self._timeout, self._latest)
                 self._latest = transfer.is_posted
-            return transfer
 
         return start
 
@@ -137,7 +141,8 @@ def _open_backend(store: dist.Store, rank: int, size: int, address: str | None) 
         device = gloo.create_default_device(lazy_init=False)
     options = gloo._Options()
     options._devices, options._timeout = [device], _CONNECTING
-    return gloo(store, rank, size, options)
+    close_at_exit(backend := gloo(store, rank, size, options))
+    return backend
 
 
 def connect_gloo(

@@ -9,12 +9,10 @@ __all__ = []
 import time
 from collections.abc import Callable
 from functools import cache
-from threading import Lock, Thread
+from multiprocessing.util import Finalize
+from threading import Event, Lock, Thread
 from typing import Any
 
-import torch
-
-from rscd_nb.distributed.devices import on_device, record_event
 from rscd_nb.distributed.transport import Pending
 from rscd_nb.torch_patches import wrap_destroy_process_group
 
@@ -22,10 +20,10 @@ from rscd_nb.torch_patches import wrap_destroy_process_group
 class _Start:
     "Starts an exchange once, from any thread. It is the work handle of that exchange."
 
-    def __init__(self, start: Callable[[], Pending], device: torch.device, seconds: float) -> None:
-        self._start, self._device, self._lock = start, device, Lock()
+    def __init__(self, start: Callable[[], Pending], seconds: float) -> None:
+        self._start, self._lock = start, Lock()
         self._result: Pending | RuntimeError | None = None
-        self._encoded, self._deadline = record_event(device), time.monotonic() + seconds
+        self._deadline = time.monotonic() + seconds
 
     def release(self) -> None:
         "Start the exchange, unless that has been done. An error is raised by `pending`."
@@ -37,10 +35,7 @@ class _Start:
 
     def release_if_overdue(self) -> bool:  # whether it has been started
         if not self._result and time.monotonic() > self._deadline:
-            with on_device(self._device):
-                if self._encoded:
-                    self._encoded.synchronize()  # this thread has another stream
-                self.release()
+            self.release()
         return self._result is not None
 
     @property
@@ -59,23 +54,30 @@ class _Watchdog:
 
     def __init__(self) -> None:
         self._held: list[_Start] = []
-        self._lock, self._is_running = Lock(), False
+        self._lock, self._is_exiting = Lock(), Event()
+        self._thread: Thread | None = None  # one serves many steps
+        Finalize(None, self._stop, exitpriority=-1)  # before background transfers are interrupted
         wrap_destroy_process_group(self._before_destroying)
 
     def watch(self, start: _Start) -> None:
         with self._lock:
             self._held.append(start)
-            if not self._is_running:  # one thread serves many steps
-                self._is_running = True
-                Thread(target=self._run, name="held exchanges", daemon=True).start()
+            if not self._thread:
+                self._thread = Thread(target=self._run, name="held exchanges", daemon=True)
+                self._thread.start()
+
+    def _stop(self) -> None:
+        "End the thread, which must not be inside torch when the interpreter shuts down."
+        self._is_exiting.set()
+        if thread := self._thread:
+            thread.join()
 
     def _run(self) -> None:
-        while True:
-            time.sleep(0.5)
+        while not self._is_exiting.wait(0.5):
             started = {start for start in list(self._held) if start.release_if_overdue()}
             with self._lock:
                 if not self._held:
-                    self._is_running = False
+                    self._thread = None
                     return
                 self._held = [start for start in self._held if start not in started]
 
@@ -95,9 +97,12 @@ class HeldExchange(Pending):
     "An exchange that starts later. Release it before starting another on the same transport."
 
     def __init__(
-        self, start: Callable[[], Pending], group: tuple[int, ...], device: torch.device, seconds: float = _LONGEST
+        self,
+        start: Callable[[], Pending],  # from `Exchange.prepare`; must not use the device
+        group: tuple[int, ...],
+        seconds: float = _LONGEST,
     ) -> None:
-        self._start = _Start(start, device, seconds)
+        self._start = _Start(start, seconds)
         _watchdog().watch(self._start)
         super().__init__(group, [], [self._start])
 

@@ -357,7 +357,7 @@ class HierarchicalAllReduce:
         max_calibration: int = CALIBRATION_STEPS,  # see `GradientRanges`
     ) -> None:
         params, ranks = list(params), dist.get_process_group_ranks(group)
-        self.group, self._scale = group, scale
+        self.group, self._scale, self._machine = group, scale, machine  # the machine holds its process group
         self.form = self._usual_form = GradientFormat(compression)  # `form` is bf16 during calibration
         self.device = params[0].device if params else torch.device("cpu")
         firsts, me = (machine.firsts, machine.model_rank) if machine else (ranks, ranks.index(dist.get_rank()))

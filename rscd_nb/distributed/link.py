@@ -91,6 +91,8 @@ class LinkMeter:
 
     def watch(self, pending: Pending, due: int = 0, is_probe: bool = False) -> Pending:
         "Time an exchange that has just started."
+        if not pending.works:  # the machine's first worker sends and times it
+            return pending
         if not any(isinstance(work, HostTransfer) for work in pending.works):  # which times itself
             pending.works = [TimedTransfer(pending.works, self._device, self._stream)]
         (transfer,) = pending.works

@@ -6,7 +6,7 @@
 __all__ = []
 
 # %% ../../nbs/distributed/stream_engine.ipynb #42b6b419
-from collections.abc import Generator, Iterable, Sequence
+from collections.abc import Callable, Generator, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
@@ -189,9 +189,11 @@ class StreamEngine(GossipEngine):
         forms = [stream.least.at_least(schedule.compression).of(at) for at, _ in parts]
         encoded = [form.encode(*(t[at] for t in tensors)) for (at, _), form in zip(parts, forms)]
         for (at, due), form, (message, sent) in zip(parts, forms, encoded):
-            enqueue = partial(_enqueue, bucket.exchange, message, group, stream.pacer, due, len(parts) > 1)
             is_held = stream.pacer and stream.pacer.is_blocked and self._may_hold(bucket)
-            pending = HeldExchange(enqueue, group, self.workers.device) if is_held else enqueue()
+            exchange: Any = bucket.exchange
+            send = exchange.prepare(message, group) if is_held else partial(exchange.enqueue, message, group)
+            start_timed = partial(_start_timed, send, stream.pacer, due, len(parts) > 1)
+            pending = HeldExchange(start_timed, group) if is_held else start_timed()
             stream.in_flight.append(Fragment(at, sent, pending, due, schedule, form))
             self.bytes_sent += message.nbytes * (len(group) - 1)
         bucket.pending = stream.oldest
@@ -242,10 +244,8 @@ class StreamEngine(GossipEngine):
             bucket.stream.in_flight = [fragment._replace(due=0) for fragment in bucket.stream.in_flight]
 
 
-def _enqueue(
-    exchange: Any, message: Tensor, group: tuple[int, ...], pacer: Pacer | None, due: int, is_probe: bool
-) -> Pending:
-    pending = exchange.enqueue(message, group)
+def _start_timed(send: Callable[[], Pending], pacer: Pacer | None, due: int, is_probe: bool) -> Pending:
+    pending = send()
     is_timed = is_probe or due % 3 == 0  # a sample is enough, and timing costs a thread
     return pacer.link.watch(pending, due, is_probe) if pacer and is_timed else pending
 

@@ -7,9 +7,9 @@ __all__ = []
 
 # %% ../../nbs/distributed/timing.ipynb #8d53666a
 import os
-from _thread import start_new_thread
 from collections.abc import Generator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial
 from itertools import pairwise
 from statistics import fmean
 from threading import Event
@@ -18,6 +18,7 @@ from typing import Any
 import torch
 from loguru import logger
 
+from rscd_nb.distributed.background import run_in_background
 from rscd_nb.distributed.devices import SideStream, StepTimer, on_device, record_event
 
 # %% ../../nbs/distributed/timing.ipynb #e591a6a1
@@ -86,7 +87,8 @@ class WaitAdvisor:
             self._meter = None
             logger.warning(
                 f"training waits for messages {100 - 100 / gain:.0f} % of the time; unless a slower machine is the "
-                f'cause, sync_every="auto" (rscd run --sync-every auto) makes steps up to {gain:.1f} times faster'
+                'cause, gossip or DiLoCo with sync_every="auto" (rscd run --sync-every auto) makes steps up to '
+                f"{gain:.1f} times faster"
             )
 
 # %% ../../nbs/distributed/timing.ipynb #a8400d16
@@ -109,10 +111,9 @@ class TimedTransfer:
                 self.wait()
                 self.timer.mark(device)
         else:
-            self._has_ended = Event()
-            start_new_thread(self._watch, (device, self._has_ended))  # `Thread.start` would wait for a free core
+            self._has_ended = run_in_background(partial(self._watch, device))
 
-    def _watch(self, device: torch.device, has_ended: Event) -> None:
+    def _watch(self, device: torch.device) -> None:
         try:
             with on_device(device):
                 while self._works:
@@ -123,7 +124,6 @@ class TimedTransfer:
             self._error = e
         finally:
             self.timer.mark()
-            has_ended.set()
 
     def wait(self) -> None:
         "Wait for the transfer, and raise its error if it failed."

@@ -8,8 +8,9 @@ __all__ = ['Pending', 'backend_for', 'swap', 'Exchange', 'MemoryExchange', 'open
 # %% ../../nbs/distributed/transport.ipynb #5eeb3e86
 import os
 import platform
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import accumulate
 from typing import Any, cast
 
@@ -19,8 +20,10 @@ from torch import Tensor
 from torch.profiler import record_function
 
 from ..core import UserError
+from .background import close_at_exit
 from .devices import is_gpu, pinned_like
-from .gloo_route import GlooRoute
+from .gloo_route import Channel, GlooRoute, HostTransfer
+from .group_pool import GroupLease, GroupSpec
 from .process_group import World, gather, message_timeout
 from .topology import Topology
 
@@ -103,6 +106,17 @@ def _share(
         works, sent = [dist.all_gather(messages, message, group=process_group, async_op=True)], n * (m - 1)
     return Pending(group, messages, works, sent * message.element_size())
 
+
+@dataclass
+class _LocalSum:
+    "Adds up messages that have been gathered. It serves as a work handle, after that of their transfer."
+
+    messages: list[Tensor]
+    total: Tensor
+
+    def wait(self) -> None:
+        torch.sum(torch.stack(self.messages), 0, out=self.total)
+
 # %% ../../nbs/distributed/transport.ipynb #7b408111
 class Exchange:
     "Exchanges messages within the groups of a topology. All workers must create it: it creates process groups."
@@ -115,7 +129,8 @@ class Exchange:
         channels: int = 1,  # exchanges that may be pending at the same time
         process_group: dist.ProcessGroup | None = None,  # for a subset of the ranks, or if the script uses it too
         ranks: list[int] | None = None,  # global ranks that communicate; `world.rank` then indexes this list
-        route: GlooRoute | None = None,  # carries all messages but sums
+        route: GlooRoute | None = None,  # carries all messages, in place of process groups
+        beside: "Exchange | None" = None,  # shares its NCCL groups; all ranks must use both in one order
     ):
         theirs = gather(topology.rounds, process_group)
         if odd := [rank for rank, rounds in enumerate(theirs) if rounds != theirs[0]]:
@@ -124,37 +139,46 @@ class Exchange:
                 "use a fixed seed, and no input that differs between machines."
             )
         backend = backend_for(world.device, process_group)
-        wait = message_timeout(timeout, backend)
         self.rank, self._all = world.rank, process_group
         self._ranks = ranks or dist.get_process_group_ranks(process_group or dist.group.WORLD)  # global ranks
+        self._received: dict[int, list[Tensor]] = {}  # receive buffers by channel, reused to avoid allocations
+        self.enqueues_by_nccl = backend == "nccl" and not route
 
         everyone = tuple(range(world.size))
-        makes_groups = bool(ranks) or world.size == dist.get_world_size()  # `new_group` requires all processes
-
-        def new_group(members: tuple[int, ...]) -> dist.ProcessGroup | None:
-            if not makes_groups:
-                return process_group
-            # Ranks outside the group get a placeholder, which they never use.
-            return cast(dist.ProcessGroup, dist.new_group([self._ranks[i] for i in members], timeout=wait))
-
         larger = sorted({g for groups in topology.rounds for g in groups if len(g) > 2})
+        makes_groups = bool(ranks) or world.size == dist.get_world_size()  # `new_group` requires all processes
         if not makes_groups and set(larger) - {everyone}:
             raise UserError(
                 f"topology {topology.name} has groups of {len(larger[0])}, "
                 "which a subset of the processes cannot create; choose a pairwise topology such as ring, or complete."
             )
-        all_talk = process_group is None and not ranks
-        self._groups = {g: dist.group.WORLD if g == everyone and all_talk else new_group(g) for g in larger}
-        self._channels = [process_group] * channels
-        if backend == "gloo" and world.size > 1:
-            self._channels = [new_group(everyone) for _ in range(channels)]
-        elif not all_talk and world.size > 1:  # separate from the script's collectives, with its own timeout
-            self._channels = [new_group(everyone)] * channels
-            if dist.get_rank() in self._ranks:  # a communicator's first use must involve all members
-                dist.all_reduce(torch.zeros(1, device=world.device), group=self._channels[0])
-        self._received: dict[int, list[Tensor]] = {}  # receive buffers by channel, reused to avoid allocations
-        self._by_gloo = route.open_channel() if route else None
-        self.enqueues_by_nccl = backend == "nccl" and not route
+        all_talk = process_group is None and not ranks  # False: the script's collectives use the group too
+        if route or not makes_groups or world.size == 1:
+            of_groups, of_channels = [], []
+        elif backend == "gloo":
+            of_groups, of_channels = [g for g in larger if g != everyone or not all_talk], [everyone] * channels
+        else:  # one communicator serves all channels, and the group of everyone
+            of_groups, of_channels = [g for g in larger if g != everyone], [] if all_talk else [everyone]
+        wait, name = message_timeout(timeout, backend), dist.get_backend(process_group)
+        specs = [GroupSpec(tuple(self._ranks[i] for i in g), wait, name) for g in (*of_groups, *of_channels)]
+        self._lease = GroupLease(specs, world.device, backend == "nccl", beside._lease if beside else None)
+        own = self._lease.groups[len(of_groups) :]
+        self._channels = own if backend == "gloo" and own else (own or [process_group]) * channels
+        self._groups = {everyone: own[0] if own and backend != "gloo" else process_group}
+        self._groups |= zip(of_groups, self._lease.groups)
+        self._by_gloo: list[Channel] = [route.open_channel()] * channels if route else []
+        self._has_route = bool(route)
+        self._connect(backend, world.device, timeout, any(own))
+
+    def _connect(self, backend: str | None, device: torch.device, timeout: float, has_own_channels: bool) -> None:
+        "Prepare the process groups for their first message."
+        if backend == "gloo":
+            for group in filter(None, (*self._channels, *self._groups.values())):
+                close_at_exit(group)
+            if has_own_channels and is_gpu(device):
+                self._by_gloo = [GlooRoute(group, timeout).open_channel() for group in self._channels]
+        elif has_own_channels:  # a communicator's first use must involve all members
+            dist.all_reduce(torch.zeros(1, device=device), group=self._channels[0])
 
     def start(
         self,
@@ -164,24 +188,44 @@ class Exchange:
         summed: bool = False,  # whether only the sum of the messages is needed
     ) -> Pending:  # the channel's next exchange reuses the receive buffers
         "Start exchanging a message with the other members of a group."
-        if self._by_gloo and not (summed and len(group) > 2):
-            peers = [member for member in group if member != self.rank]
-            inbox = dict(zip(peers, self._room(message, channel, len(peers))))
-            messages = [inbox.get(member, message) for member in group]
-            return Pending(group, messages, [self._by_gloo(message, inbox)], message.nbytes * len(peers))
-        room = self._room(message, channel, len(group) if len(group) > 2 and not summed else 1)
-        if len(group) > 2:
-            return _share(message, group, self._groups[group], summed, room)
-        me, theirs = group.index(self.rank), room[0]
-        works = swap(message, theirs, self._ranks[group[1 - me]], self._channels[channel], channel)
-        messages = [message, theirs] if me == 0 else [theirs, message]
-        return Pending(group, messages, works, message.numel() * message.element_size())
+        return self._prepare(message, group, channel, summed and len(group) > 2)()
 
     def enqueue(self, message: Tensor, group: tuple[int, ...]) -> Pending:
         "Like `start`, but with new receive buffers, so that any number of exchanges may be pending."
         pending = self.start(message, group)
         del self._received[0]
         return pending
+
+    def prepare(self, message: Tensor, group: tuple[int, ...]) -> Callable[[], Pending]:
+        "Like `enqueue`, but return a function that starts the exchange. With gloo, it queues nothing on the device."
+        start = self._prepare(message, group, 0, False)
+        del self._received[0]
+        return start
+
+    def _prepare(self, message: Tensor, group: tuple[int, ...], channel: int, is_sum: bool) -> Callable[[], Pending]:
+        "Allocate the receive buffers, and return the function that starts the exchange."
+        if self._has_route or (self._by_gloo and not is_sum):
+            return self._through_host(message, group, channel, is_sum)
+        room = self._room(message, channel, len(group) if len(group) > 2 and not is_sum else 1)
+        if len(group) > 2:
+            return partial(_share, message, group, self._groups[group], is_sum, room)
+        me, theirs = group.index(self.rank), room[0]
+        messages = [message, theirs] if me == 0 else [theirs, message]
+        send = partial(swap, message, theirs, self._ranks[group[1 - me]], self._channels[channel], channel)
+        return lambda: Pending(group, messages, send(), message.nbytes)
+
+    def _through_host(
+        self, message: Tensor, group: tuple[int, ...], channel: int, is_sum: bool
+    ) -> Callable[[], Pending]:
+        "Queue the message's copy to the host, and return the function that sends it to each peer."
+        peers, send = [member for member in group if member != self.rank], self._by_gloo[channel]
+        inbox = dict(zip(peers, self._room(message, channel, len(peers))))
+        messages, transfer = [inbox.get(member, message) for member in group], HostTransfer(message, inbox)
+        pending = Pending(group, messages, [transfer], message.nbytes * len(peers))
+        if is_sum:
+            pending.messages = [message, torch.empty_like(message)]
+            pending.works.append(_LocalSum(messages, pending.messages[1]))
+        return lambda: send(transfer) or pending
 
     def _room(self, like: Tensor, channel: int, number: int) -> list[Tensor]:
         "Return `number` receive buffers, reusing the channel's if their shape and dtype match."
@@ -190,11 +234,9 @@ class Exchange:
         return self._received[channel][:number]
 
     def close(self) -> None:
-        "Wait for all workers, then destroy the process groups that this object created."
+        "Wait for all workers, then destroy the process groups that only this object uses."
         dist.barrier(self._all)
-        for group in dict.fromkeys((*self._channels, *self._groups.values())):
-            if group not in (None, dist.group.WORLD, self._all):
-                dist.destroy_process_group(group)
+        self._lease.close()
 
 # %% ../../nbs/distributed/transport.ipynb #ba63f6df
 @dataclass
@@ -338,7 +380,7 @@ def check_unlike(
 
 # %% ../../nbs/distributed/transport.ipynb #23fb5870
 class Machine:
-    "This worker's machine and its process group. All processes must create it."
+    "This worker's machine and its process group. All processes must create it, and keep it while they use the group."
 
     def __init__(
         self,
@@ -353,12 +395,11 @@ class Machine:
         self.model_rank = max(k for k, first in enumerate(self.firsts) if first <= rank)  # this machine's index
         self.first = self.firsts[self.model_rank]
         self.is_first = rank == self.first
-        wait = message_timeout(timeout, backend_for(device) or "gloo")
-        self.group: dist.ProcessGroup | None = None  # None if the machine has one worker
-        for first, size in zip(self.firsts, sizes):
-            group = dist.new_group(list(range(first, first + size)), timeout=wait) if size > 1 else None
-            if first == self.first and isinstance(group, dist.ProcessGroup):
-                self.group = group
+        backend = backend_for(device) or "gloo"
+        several = [tuple(range(first, first + size)) for first, size in zip(self.firsts, sizes) if size > 1]
+        specs = [GroupSpec(ranks, message_timeout(timeout, backend)) for ranks in several]
+        self._lease = GroupLease(specs, device, backend == "nccl")
+        self.group = next(filter(None, self._lease.groups), None)  # None if the machine has one worker
 
     def mixing_weight(self, group: tuple[int, ...], me: int) -> float:
         "Return the factor on machine `me`'s move to the plain mean of `group`."
@@ -374,8 +415,7 @@ class Machine:
 
     def close(self) -> None:
         "Destroy the machine's process group. All of its workers must call it."
-        if self.group:
-            dist.destroy_process_group(self.group)
+        self._lease.close()
 
 # %% ../../nbs/distributed/transport.ipynb #9c9bea6b
 @dataclass
@@ -409,27 +449,31 @@ class MachineExchange(Exchange):
         topology: Topology,  # over machines
         machine: Machine,
         channels: int = 1,  # exchanges that may be pending at the same time
-        route: GlooRoute | None = None,  # carries all messages but sums
+        route: GlooRoute | None = None,  # carries all messages, in place of process groups
+        beside: Exchange | None = None,  # as for `Exchange`
     ) -> None:
         n = len(machine.sizes)
         world = World(machine.model_rank, n, machine.model_rank, n, machine.device)
-        super().__init__(topology, world, machine.timeout, channels, ranks=machine.firsts, route=route)
+        super().__init__(topology, world, machine.timeout, channels, ranks=machine.firsts, route=route, beside=beside)
         self.machine = machine
 
-    def start(self, message: Tensor, group: tuple[int, ...], channel: int = 0, summed: bool = False) -> Pending:
-        "Start exchanging a message with the other machines of a group."
-        me = group.index(self.machine.model_rank)
-        if self.machine.is_first:
-            sent = super().start(message, group, channel, summed)
-            messages, works, size = sent.messages, sent.works, sent.bytes
+    def _prepare(self, message: Tensor, group: tuple[int, ...], channel: int, is_sum: bool) -> Callable[[], Pending]:
+        machine = self.machine
+        if machine.is_first:
+            start = super()._prepare(message, group, channel, is_sum)
         else:
-            messages, works, size = self._empty(message, group, channel, summed), [], _size(message, group, summed)
-        arriving = messages[1:] if summed and len(group) > 2 else [m for k, m in enumerate(messages) if k != me]
-        return _Relayed(group, messages, works, size, self.machine, arriving)
+            messages = self._empty(message, group, channel, is_sum)
+            start = partial(Pending, group, messages, [], _size(message, group, is_sum))
 
-    def _empty(self, message: Tensor, group: tuple[int, ...], channel: int, summed: bool) -> list[Tensor]:
+        def relay() -> Pending:
+            sent, me = start(), 0 if is_sum else group.index(machine.model_rank)
+            arriving = [m for k, m in enumerate(sent.messages) if k != me]
+            return _Relayed(group, sent.messages, sent.works, sent.bytes, machine, arriving)
+
+        return relay
+
+    def _empty(self, message: Tensor, group: tuple[int, ...], channel: int, is_sum: bool) -> list[Tensor]:
         "Return this machine's message together with receive buffers for the others, or for the sum."
-        is_sum = summed and len(group) > 2
         number = 1 if is_sum else len(group) - 1
         room = self._room(message, channel, number)
         me = 0 if is_sum else group.index(self.machine.model_rank)

@@ -213,13 +213,19 @@ class Workers:
         known = [rank for rank in local_ranks if rank is not None]
         return len(set(hosts)) > 1 or len(set(known)) < len(known)
 
-    def open_exchange(self, topology: Topology, channels: int) -> Exchange | MemoryExchange:
-        "Open the transport between replicas, for up to `channels` pending exchanges."
+    def open_exchange(
+        self,
+        topology: Topology,
+        channels: int,  # exchanges that may be pending at the same time
+        beside: Exchange | MemoryExchange | None = None,  # shares its NCCL groups; all ranks must use both in one order
+    ) -> Exchange | MemoryExchange:
+        "Open the transport between replicas."
+        shared: dict[str, Any] = {"route": self._route, "beside": beside}
         if self.machine:
-            return MachineExchange(topology, self.machine, channels, self._route)
+            return MachineExchange(topology, self.machine, channels, **shared)
         if self.size == 1 or self.world.mailbox is not None:
             return MemoryExchange(self.world)
-        return Exchange(topology, self.world, self.timeout, channels, self.process_group, route=self._route)
+        return Exchange(topology, self.world, self.timeout, channels, self.process_group, **shared)
 
     @property
     def models(self) -> int:
