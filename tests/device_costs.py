@@ -1,4 +1,4 @@
-"""What a method adds to a training step on the pretend GPU: kernels, host synchronizations and memory."""
+"""What a method adds to a training step on the mock GPU: kernels, host synchronizations and memory."""
 
 import gc
 from functools import partial

@@ -1,4 +1,4 @@
-"""Runs functions on workers that compute on the CPU, on the pretend GPU, or on real GPUs with NCCL."""
+"""Runs functions on workers that compute on the CPU, on the mock GPU, or on real GPUs with NCCL."""
 
 import faulthandler
 import gc
@@ -24,6 +24,7 @@ import torch._dynamo  # optimizers import it: once here, not in each worker
 import torch.distributed as dist
 from loguru import logger
 
+from rscd_nb.distributed.devices import connects_eagerly
 from rscd_nb.distributed.link import Link
 
 Case = Callable[[torch.device], Any]  # called on every worker; returns tensors and built-in types
@@ -76,7 +77,8 @@ def _work(kind: str, rank: int, workers: int, each: int, cases: dict[str, Case],
     try:
         device, backend = _open(kind, rank)
         store, timeout = dist.FileStore(str(folder / "store"), workers), timedelta(seconds=TIMEOUT)
-        dist.init_process_group(backend, store=store, rank=rank, world_size=workers, timeout=timeout)
+        gpu = device if connects_eagerly(backend) else None  # workers of two mock machines have the same LOCAL_RANK
+        dist.init_process_group(backend, store=store, rank=rank, world_size=workers, timeout=timeout, device_id=gpu)
         for number, name in enumerate(cases):
             faulthandler.dump_traceback_later(TIMEOUT, exit=True, file=sys.__stderr__ or 2)
             torch.manual_seed(0)

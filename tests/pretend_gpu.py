@@ -38,8 +38,8 @@ _empty = torch.empty  # before it is patched
 
 
 def why_unavailable() -> str:
-    """Empty if this torch can run the pretend GPU. It relies on private interfaces, as they are from 2.14 on."""
-    return "" if torch.__version__ >= "2.14" else f"the pretend GPU needs torch 2.14, not {torch.__version__}"
+    """Empty if this torch can run the mock GPU. It relies on private interfaces, as they are from 2.14 on."""
+    return "" if torch.__version__ >= "2.14" else f"the mock GPU needs torch 2.14, not {torch.__version__}"
 
 
 def where() -> str:

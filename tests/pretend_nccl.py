@@ -1,4 +1,4 @@
-"""A process group for the pretend GPU that refuses what NCCL refuses, queues as it does, and moves the bytes with gloo.
+"""A process group for the mock GPU that refuses what NCCL refuses, queues as it does, and moves the bytes with gloo.
 
 A communicator runs one kernel at a time. Kernels start in program order across communicators, as with
 NCCL_LAUNCH_ORDER_IMPLICIT=1, so one that is queued holds up all later ones. Synchronizing the device waits for all of

@@ -34,7 +34,7 @@ def train(method: str, options: dict[str, Any], is_default: bool, device: torch.
 
 
 def refusals(device: torch.device) -> None:
-    """The pretend GPU refuses what goes wrong on CUDA."""
+    """The mock GPU refuses what goes wrong on CUDA."""
     check, x = unittest.TestCase(), torch.ones(2, device=device)
     check.assertRaisesRegex(RuntimeError, "several dtypes", torch._foreach_copy_, [x.half(), x.clone()], [x, x])
     with device:

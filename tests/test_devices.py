@@ -1,8 +1,8 @@
-"""The engine on a device other than the CPU: on the pretend GPU, and on real GPUs with NCCL if there are two or more.
+"""The engine on a device other than the CPU: on the mock GPU, and on real GPUs with NCCL if there are two or more.
 
     pytest --noconftest tests/test_devices.py -k Cuda -v
 
-tests/slow/test_all_devices.py runs on the pretend GPU all variants that real GPUs run here."""
+tests/slow/test_all_devices.py runs on the mock GPU all variants that real GPUs run here."""
 
 import ast
 import unittest
@@ -130,7 +130,7 @@ def asks_for_cuda(node: ast.AST) -> bool:
 
 class Source(unittest.TestCase):
     def test_few_modules_name_a_kind_of_device(self) -> None:
-        """The pretend GPU enters no branch that asks for CUDA."""
+        """The mock GPU enters no branch that asks for CUDA."""
         files = [path for folder in ("distributed", "launcher", "scripts") for path in (PACKAGE / folder).glob("*.py")]
         asking = {path.stem for path in files if any(map(asks_for_cuda, ast.walk(ast.parse(path.read_bytes()))))}
         self.assertEqual(asking, {"devices", "process_group"})  # the second chooses a configured run's GPU

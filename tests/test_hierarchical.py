@@ -40,7 +40,7 @@ def ours(counts: dict[str, int]) -> int:
 
 
 def costs(action: Callable[[], Any]) -> dict[str, Any]:
-    """What the package does on the pretend GPU during an action."""
+    """What the package does on the mock GPU during an action."""
     for counts in (pretend_gpu.kernels, pretend_gpu.waits, pretend_nccl.launches):
         counts.clear()
     before = pretend_gpu.memory["peak"] = pretend_gpu.memory["now"]

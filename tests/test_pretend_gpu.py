@@ -1,4 +1,4 @@
-"""The pretend GPU refuses and counts as it says, and the functions of `devices` and `input_history` work on it."""
+"""The mock GPU refuses and counts as it says, and the functions of `devices` and `input_history` work on it."""
 
 import copy
 import gc

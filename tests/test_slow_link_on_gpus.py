@@ -1,4 +1,4 @@
-"""Streams between GPUs on a slow link travel by gloo. Tested on the pretend GPU, with NCCL's queueing rules."""
+"""Streams between GPUs on a slow link travel by gloo. Tested on the mock GPU, with NCCL's queueing rules."""
 
 import gc
 import os

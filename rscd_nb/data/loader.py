@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
+from functools import cache
 from importlib import import_module
 from itertools import islice
 from multiprocessing import set_forkserver_preload
@@ -578,8 +579,25 @@ class DaliLoader(Loader):
         self._pipe = self._single = None
 
 # %% ../../nbs/data/14_loader.ipynb #9cdaeb6e
+@cache
+def _dali_supports(device: torch.device) -> bool:
+    "Whether the installed DALI is compiled for a device. If not, log once which build is."
+    if device.type != "cuda" or torch.cuda.get_device_capability(device) <= (9, 0):
+        return True
+    import_dali()
+    if not str(import_module("nvidia.dali").__cuda_version__).startswith("11"):
+        return True
+    extra = "dali-cuda120" if str(torch.version.cuda).startswith("12") else "dali-cuda130"
+    logger.warning(
+        f"DALI for CUDA 11 is not compiled for the {torch.cuda.get_device_name(device)}, so images are decoded with torchvision, which is slower; "
+        f"run `make -B .venv/installed EXTRAS={extra}` in a checkout, or pip install 'rscd-nb[{extra}]'"
+    )
+    return False
+
+
 def loader_class(
     choice: str,  # auto, dali or torchvision
+    device: torch.device = torch.device("cpu"),  # where batches go
 ) -> type[Loader]:  # raises UserError when DALI is asked for and missing
     "The backend to use on this machine."
     has_dali = importlib.util.find_spec("nvidia") is not None and importlib.util.find_spec("nvidia.dali") is not None
@@ -587,7 +605,8 @@ def loader_class(
         raise UserError("data.loader is 'dali' but nvidia-dali is not installed; pip install 'rscd-nb[dali-cuda110]' or set data.loader=auto.")
     if choice == "auto" and not has_dali:
         logger.info("nvidia-dali is not installed: images are decoded with torchvision, which is slower")
-    return DaliLoader if has_dali and choice != "torchvision" else TorchvisionLoader
+    uses_dali = choice == "dali" or (choice == "auto" and has_dali and _dali_supports(device))
+    return DaliLoader if uses_dali else TorchvisionLoader
 
 # %% ../../nbs/data/14_loader.ipynb #1029e716
 def _threads(cfg: Config, device: torch.device) -> int:
@@ -628,7 +647,7 @@ def train_loader(
             return np.random.default_rng([t.seed, epoch, cfg.data.partition_seed, 2]).permutation(len(split))[positions]
         return positions
 
-    backend = loader_class(cfg.data.loader)
+    backend = loader_class(cfg.data.loader, device)
     name, other = ("dali", "torchvision") if backend is DaliLoader else ("torchvision", "dali")
     if t.padding:
         warn_if_unused("", "train.padding replaces the augmentations; set train.padding=0")
@@ -647,4 +666,4 @@ def eval_loader(
 ) -> Loader:
     "Centre crops of the given images, in order."
     images = RoadImages(split, cfg.train.val_crop, cfg.train.val_resize, skip=cfg.data.on_bad_image == "skip", whole=_checked(split), upright=upright)
-    return loader_class(cfg.data.loader)(images, lambda epoch: positions, batch_size, device, cfg.data.decode_threads)
+    return loader_class(cfg.data.loader, device)(images, lambda epoch: positions, batch_size, device, cfg.data.decode_threads)

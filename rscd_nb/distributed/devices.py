@@ -7,6 +7,7 @@ __all__ = []
 
 # %% ../../nbs/distributed/devices.ipynb #f0b778d1
 import gc
+import os
 import time
 from array import array
 from collections import defaultdict, deque
@@ -58,6 +59,12 @@ def nccl_version() -> str | None:
         return None
     loaded = getattr(vars(torch.distributed).get("ProcessGroupNCCL"), "get_runtime_nccl_version", None)
     return ".".join(map(str, (loaded or torch.cuda.nccl.version)()))  # older torch: the version it was built with
+
+# %% ../../nbs/distributed/devices.ipynb #5479ec6d
+def connects_eagerly(backend: str = "nccl") -> bool:
+    "Whether this backend connects GPUs when a process group is created, even without `device_id`."
+    is_legacy = backend == "nccl-legacy" or (backend == "nccl" and os.environ.get("TORCH_DIST_USE_NCCL2") == "0")
+    return backend.startswith("nccl") and not is_legacy and torch.__version__ >= "2.15.0.dev0"
 
 # %% ../../nbs/distributed/devices.ipynb #1fdf95cc
 def has_graphs(device: torch.device) -> bool:

@@ -338,6 +338,6 @@ def load_classifier(
     model, classes = load_model(folder)
     state = torch.load(folder / _MODEL, map_location="cpu", weights_only=True, mmap=True)
     cfg = TrainConfig.model_validate(state["train"])
-    sizes, loader = (cfg.val_resize, cfg.val_crop), loader_class("auto")
+    sizes, loader = (cfg.val_resize, cfg.val_crop), loader_class("auto", place)
     older = state.get("upright", False), state.get("outliers")  # models saved before say neither
     return Classifier(model.to(place), cfg.model, tuple(classes), *sizes, place, loader, *older)

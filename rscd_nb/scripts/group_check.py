@@ -16,6 +16,7 @@ import torch.distributed as dist
 from torch import nn
 
 from rscd_nb.core import UserError
+from rscd_nb.distributed.devices import connects_eagerly
 from rscd_nb.distributed.process_group import PeerLost
 from rscd_nb.distributed.transport import backend_for
 
@@ -30,7 +31,8 @@ def init_without_nccl(
     given = inspect.signature(init).bind(*args, **kwargs).arguments
     backends = dist.BackendConfig(dist.Backend(given.get("backend") or "undefined")).device_backend_map.values()
     are_nccl = [name.startswith("nccl") for name in backends]
-    connects_now = given.get("device_id") is not None and str(given["device_id"]) != "cpu"
+    has_gpu = given.get("device_id") is not None and not str(given["device_id"]).startswith("cpu")
+    connects_now = has_gpu or any(map(connects_eagerly, backends))
     if all(are_nccl) or (any(are_nccl) and connects_now):
         raise UserError(conflict)
     try:

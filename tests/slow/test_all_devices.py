@@ -1,4 +1,4 @@
-"""Every method in every variant on the pretend GPU, and the manual's table of memory."""
+"""Every method in every variant on the mock GPU, and the manual's table of memory."""
 
 import re
 import unittest
