@@ -206,8 +206,8 @@ class _Gradients(FlatBucket):
         for place, (p, mean, share) in enumerate(zip(self.params, means, _somebody_has(there, self.params))):
             if share and p.grad is not None and p.grad.is_sparse:
                 p.grad = mean.to(p.dtype).to_sparse(p.grad.sparse_dim())
-            elif place in self.older or mean.dtype != p.dtype:  # other code may refer to its memory
-                if share:
+            elif place in self.older or mean.dtype != p.dtype or not _has_layout_of(mean, p):
+                if share:  # other code may refer to an older gradient's memory
                     p.grad = torch.empty_like(p) if p.grad is None else p.grad
                     targets.append(p.grad)
                     sources.append(mean)
@@ -228,6 +228,7 @@ class _Compressed:
         self._flag_reducer = HierarchicalAllReduce([self._flags], group, "fp32", machine)
         self._stand_ins: list[tuple[int, Tensor]] = []  # for missing, shared or differently strided gradients
         self._places = {id(p): place for place, p in enumerate(self.params)}
+        self._layouts = {id(p): torch.empty_like(p, device="meta") for p in self.params}  # strides may change later
 
     @property
     def bytes(self) -> float:
@@ -244,9 +245,10 @@ class _Compressed:
         "Start to average the gradients of a bucket."
         flat, absent, copies, originals = [], [], [], []
         for p in params:
-            gradient = p.grad
-            if gradient is None or gradient.is_sparse or not (_has_layout_of(gradient, p) and _is_free(gradient)):
-                self._stand_ins.append((self._places[id(p)], dense := torch.empty_like(p)))
+            gradient, layout = p.grad, self._layouts[id(p)]
+            if gradient is None or gradient.is_sparse or not (_has_layout_of(gradient, layout) and _is_free(gradient)):
+                dense = torch.empty_like(layout, dtype=p.dtype, device=p.device)
+                self._stand_ins.append((self._places[id(p)], dense))
                 if gradient is None:
                     absent.append(dense)
                 else:
@@ -272,7 +274,8 @@ class _Compressed:
         for place, mean in stand_ins:
             p = self.params[place]
             if p.grad is None:
-                p.grad = mean if somebody[place] else None
+                if somebody[place]:
+                    p.grad = mean if _has_layout_of(mean, p) else torch.empty_like(p).copy_(mean)
             elif p.grad.is_sparse:
                 p.grad = mean.to(p.dtype).to_sparse(p.grad.sparse_dim())
             else:
