@@ -88,7 +88,7 @@ class Pacer:
     ) -> None:
         self._workers, self._exchange = workers, bucket.exchange
         if workers.models > 2:  # the bucket's topology may have no group of all replicas
-            self._exchange = workers.open_exchange(make_topology("complete", workers.models), 1)
+            self._exchange = workers.open_exchange(make_topology("complete", workers.models), 1, bucket.exchange)
         self.label = ""  # tells a model's later streams from its first in the log
         self.history: list[dict[str, Any]] = []  # each schedule, with its first step and its conditions
         self.report: Pending | None = None  # the replicas' times, in flight
