@@ -130,6 +130,7 @@ website:
           - distributed/same_gradients.ipynb
           - distributed/advice.ipynb
           - distributed/fallback_cost.ipynb
+          - distributed/buffer_broadcast.ipynb
           - distributed/buffers.ipynb
           - distributed/input_history.ipynb
           - distributed/batch_sizes.ipynb

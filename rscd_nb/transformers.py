@@ -8,9 +8,11 @@ __all__ = ['GossipTrainer']
 # %% ../nbs/transformers.ipynb #bdceedf7
 from collections.abc import Generator
 from contextlib import contextmanager, nullcontext
+from copy import deepcopy
 from typing import Any
 
 import torch.distributed as dist
+from .distributed.buffer_broadcast import other_buffers, overwrite
 from torch import nn
 from transformers import Trainer, TrainerCallback
 from transformers.trainer_utils import EvalLoopOutput
@@ -90,6 +92,9 @@ class _MeanAtEnd(TrainerCallback):
         model = self.trainer._apart
         if model and not (args.load_best_model_at_end and state.best_model_checkpoint):  # which all have loaded
             with self.trainer._mean(may_round=False):
-                mean = {name: tensor.clone() for name, tensor in model.state_dict().items()}
+                buffers = [buffer.detach() for buffer in other_buffers(model.module).values()]
+                mean, buffers = deepcopy((model.state_dict(), buffers))
             model.load_state_dict(mean)
+            for buffer, value in zip(other_buffers(model.module).values(), buffers):  # also those that are not saved
+                overwrite(buffer, value)
         self.trainer._apart = None

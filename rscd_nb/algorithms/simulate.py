@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import cast
 
 import torch
+from ..distributed.buffer_broadcast import copy_buffers, drifting_buffers, overwrite, running_statistics
 from torch import Tensor, nn
 
 from .allreduce import ROUNDED, AllReduce, allreduce_bytes
@@ -23,6 +24,7 @@ from .registry import find_strategy, make_parallel, resolve_rounds
 from .strategy import Parallel, copy_of
 from ..config import TrainConfig
 from ..core import UserError
+from ..distributed.buffers import running_norms
 from ..distributed.compression import find_wire, lay_out
 from ..distributed.devices import is_gpu
 from ..distributed.hierarchical import SimulatedHierarchy
@@ -63,7 +65,10 @@ class _Draws:
 @torch.no_grad()
 def _copy(source: Iterable[Tensor], target: Iterable[Tensor]) -> None:
     for a, b in zip(source, target):
-        b.copy_(a)
+        if a.shape == b.shape and b.is_contiguous():
+            b.copy_(a)
+        else:
+            overwrite(b, a)
 
 
 class _Sharers:
@@ -81,8 +86,16 @@ class _Sharers:
         yield
         _copy(replica.model.buffers(), self.buffers[rank])
 
-    def mean_buffers(self) -> list[Tensor]:
-        return [torch.stack(same).mean(0) if same[0].is_floating_point() else same[0] for same in zip(*self.buffers)]
+    def copies(self, model: nn.Module, buffers: Iterable[Tensor]) -> list[tuple[Tensor, ...]]:
+        "Return all workers' copies of each of these buffers of a replica."
+        by_id = dict(zip(map(id, model.buffers()), zip(*self.buffers)))
+        return [by_id[id(buffer)] for buffer in buffers]
+
+    def load_mean(self, model: nn.Module) -> None:
+        "Give a replica the workers' mean running statistics, and the other buffers of the first."
+        _copy(self.buffers[0], model.buffers())
+        statistics = running_statistics(model)
+        _copy([torch.stack(same).mean(0) for same in self.copies(model, statistics)], statistics)
 
 # %% ../../nbs/algorithms/simulate.ipynb #c023ae6f
 class Simulated(Parallel):
@@ -144,8 +157,18 @@ class Simulated(Parallel):
             with self._turn(rank) as replica, closing(replica.micro_batches(x, y, self.cfg.accumulate)) as parts:
                 yield replica, parts
         self.steps += 1
+        self._correct_drift()
         for replica in self._communicate():
             yield replica, ()
+
+    def _correct_drift(self) -> None:
+        if not self.buffer_schedule.is_due(self.steps):
+            return
+        buffers = drifting_buffers(self.model)
+        for model in self.models[1:]:
+            copy_buffers(buffers, drifting_buffers(model))
+        for first, *others in self._sharers.copies(self.model, buffers.values()) if self._sharers else ():
+            _copy([first] * len(others), others)
 
     def batch_loss(self, losses: Sequence[Tensor]) -> Tensor:
         by_micro_batch = torch.stack(list(losses)).view(self.workers, -1).unbind(1)
@@ -160,6 +183,7 @@ class Simulated(Parallel):
                 else:
                     losses.append(replica.train_batch(x, y))
         self.steps += 1
+        self._correct_drift()
         self.finish()
         return (torch.stack(losses) * self._summed).mean()
 
@@ -190,15 +214,16 @@ class Simulated(Parallel):
             replica.finish_pending()
 
     def averaged(self, batches: Iterable[Tensor] = ()) -> nn.Module:
-        means = self._sharers.mean_buffers() if self._sharers else []
-        for model in self.models:
-            _copy(means, model.buffers())
+        if self._sharers:
+            for model in self.models:
+                self._sharers.load_mean(model)
         return super().averaged(batches)
 
     def take_statistics(self, model: nn.Module) -> None:
         super().take_statistics(model)
-        for buffers in self._sharers.buffers if self._sharers else ():
-            _copy(self.model.buffers(), buffers)
+        statistics = [b for m in running_norms(self.model) for b in (m.running_mean, m.running_var)]
+        for buffer, copies in zip(statistics, self._sharers.copies(self.model, statistics) if self._sharers else ()):
+            _copy([buffer] * len(copies), copies)
 
     @property
     def workers(self) -> int:

@@ -16,6 +16,16 @@ from itertools import compress
 import torch
 import torch.distributed as dist
 from loguru import logger
+from rscd_nb.distributed.buffer_broadcast import (
+    BroadcastSchedule,
+    averaged_keys,
+    broadcast_together,
+    copy_buffers,
+    differing_by_name,
+    drifting_buffers,
+    other_buffers,
+    restoring_buffers,
+)
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
@@ -49,7 +59,8 @@ def recalibrate_batchnorm(
     norms = [m for m in running_norms(model.train()) if m.training]
     model.eval()
     if norms:
-        measure_statistics(norms, (partial(model, images) for images in batches), average_)
+        with restoring_buffers(model):
+            measure_statistics(norms, (partial(model, images) for images in batches), average_)
 
 # %% ../../nbs/algorithms/strategy.ipynb #c4ba5be4
 def _mean_state(
@@ -57,15 +68,18 @@ def _mean_state(
     weight: float,  # of this process, relative to the mean weight
     known: dict[int, Tensor],  # means that need not be sent, by the parameter's `id`
 ) -> dict[str, Tensor]:
-    "The mean `state_dict` of all processes' replicas."
+    "The mean `state_dict` of all processes' replicas. Entries that are not averaged are the first local replica's."
     given = {k: known[id(p)] for k, p in models[0].state_dict(keep_vars=True).items() if id(p) in known}
     states = [{k: t for k, t in model.state_dict().items() if k not in given} for model in models]
-    mean = {k: local_mean(s[k] for s in states) if t.is_floating_point() else t for k, t in states[0].items()}
-    floating = [t for t in mean.values() if t.is_floating_point()]
+    averaged = averaged_keys(models[0])
+    mean = {k: local_mean(s[k] for s in states) for k in states[0] if k in averaged}
+    floating = list(mean.values())
     if weight != 1 and floating:
         torch._foreach_mul_(floating, weight)
     average_(floating)
-    return mean | given
+    state = models[0].state_dict()  # with the layers' versions, which `load_state_dict` reads
+    state.update(mean | given)
+    return state
 
 # %% ../../nbs/algorithms/strategy.ipynb #0ed29d74
 def copy_of(model: nn.Module) -> nn.Module:
@@ -132,7 +146,8 @@ class Parallel(Renamed):
         self._exempt = no_decay(model)
         self._averaged: nn.Module | None = None
         self.is_final: Callable[[], bool] = lambda: True  # whether `averaged` has to be exact; set by the trainer
-        tensors = list(model.state_dict().values())
+        self.buffer_schedule = BroadcastSchedule(drifting_buffers(model).values())
+        tensors = [value for value in model.state_dict().values() if isinstance(value, Tensor)]
         for tensor in compress(tensors, differing(tensors, None)):
             dist.broadcast(in_memory_order(tensor) if is_gpu(tensor.device) else tensor, 0)  # NCCL: not transposed
 
@@ -195,7 +210,17 @@ class Parallel(Renamed):
         note_progress()
         if not self._accumulating:
             self._reduce_gradients()
+            self._correct_drift()
             self.gradient_watch.start()
+
+    def _correct_drift(self) -> None:
+        "Replace the buffers that are not running statistics by those of rank 0, if that is due."
+        is_due = self.world.mailbox is None and self.buffer_schedule.is_due(self.steps)
+        if is_due and (buffers := drifting_buffers(self.model)):
+            self._broadcast(buffers)
+
+    def _broadcast(self, tensors: dict[str, Tensor]) -> None:
+        broadcast_together(differing_by_name(tensors, None), None, self.world.device)
 
     def _reduce_gradients(self) -> None:
         "Average the gradients, if the strategy does so after the backward pass."
@@ -294,6 +319,8 @@ class Parallel(Renamed):
         if self._averaged is None:
             self._averaged = copy_of(self.model)
         self._averaged.load_state_dict(_mean_state(self.models, self.weight_in_mean, self._known_means()))
+        copy_buffers(other_buffers(self.models[0]), buffers := other_buffers(self._averaged))  # also unsaved ones
+        self._broadcast(buffers | {name: p for name, p in self._averaged.named_parameters() if not p.requires_grad})
         recalibrate_batchnorm(self._averaged, batches)
         return self._averaged.eval()
 

@@ -17,6 +17,14 @@ from typing import Any
 
 import torch
 from loguru import logger
+from rscd_nb.distributed.buffer_broadcast import (
+    BroadcastSchedule,
+    broadcast_together,
+    differing_by_name,
+    drifting_buffers,
+    other_buffers,
+    restoring_buffers,
+)
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm, _NormBase
 from torch.nn.utils.rnn import PackedSequence
@@ -25,7 +33,7 @@ from torch.utils._pytree import tree_map
 from ..core import UserError
 from .devices import is_capturing
 from .input_history import InputHistory
-from .replicas import in_mode, shared_buffers
+from .replicas import checksum, in_mode, shared_buffers
 from .workers import Workers
 
 # %% ../../nbs/distributed/buffers.ipynb #1b8e8d3d
@@ -54,11 +62,14 @@ class Buffers:
         self._waiting: list[tuple[int, int, Tensor]] = []  # changes not yet due: backward pass, buffer index, value
 
     @property
-    def to_average(self) -> list[Tensor]:
-        "The buffers that `averaged()` averages: only running statistics, if buffers are not shared."
-        statistics = {id(b) for m in self.module.modules() if isinstance(m, _NormBase) for b in m.buffers()}
-        floating = [b for b in shared_buffers(self.module).values() if b.is_floating_point()]
-        return [b for b in floating if self.are_shared or self.workers.size == 1 or id(b) in statistics]
+    def to_restore(self) -> list[Tensor]:
+        "The buffers that `averaged()` restores even if it has not replaced them, besides running statistics."
+        others = other_buffers(self.module) if self.are_shared or self.workers.size == 1 else {}
+        return [b for b in others.values() if b.is_floating_point()]
+
+    def to_broadcast(self) -> list[Tensor]:
+        "Return the buffers that the averaged model takes from rank 0, if they differ. All ranks must call it."
+        return differing_by_name(other_buffers(self.module), self.workers.process_group) if self.are_shared else []
 
     @property
     def are_watched(self) -> bool:
@@ -141,6 +152,58 @@ class Buffers:
             self.workers.broadcast(flat)
             values = flat.split([buffer.numel() for buffer in buffers])
             torch._foreach_copy_(buffers, [value.view_as(buffer) for buffer, value in zip(buffers, values)])
+
+# %% ../../nbs/distributed/buffers.ipynb #6a887354
+_SAMPLE = 2**16  # elements of a buffer that show whether it has changed
+
+
+class DriftCorrection:
+    "Periodically replaces the buffers that have changed by those of rank 0."
+
+    def __init__(self, buffers: Buffers) -> None:
+        self._buffers, self._workers = buffers, buffers.workers
+        watched = drifting_buffers(buffers.module) if buffers.are_shared else {}
+        self._schedule, self._seen = BroadcastSchedule(watched.values()), _fingerprint(watched)
+        self._checked = self._asked = self._met = 0  # backward passes before the latest check, attempt and broadcast
+
+    def correct(
+        self,
+        passes: int,  # backward passes so far
+        wait: float,  # seconds for the other ranks to arrive
+    ) -> None:
+        "Broadcast the buffers if that is due and a rank has changed them. Call it before a forward pass of training."
+        workers, is_due = self._workers, passes != self._checked and self._schedule.is_due(passes)
+        if not (is_due and self._buffers.are_shared) or is_capturing(workers.device):
+            return
+        self._checked = passes
+        if not (watched := drifting_buffers(self._buffers.module)):
+            return
+        with workers.communication():
+            if self._has_drifted(watched) and self._have_met(passes, wait):
+                self._buffers.exchange(passes, is_due=True)  # or an older change by the loop could follow
+                watched, group = drifting_buffers(self._buffers.module), workers.process_group
+                broadcast_together(differing_by_name(watched, group), group, workers.device)
+                self._met, self._seen = passes, _fingerprint(watched)
+
+    def _has_drifted(self, watched: dict[str, Tensor]) -> bool:
+        "Return whether this rank has changed its buffers since the latest broadcast, or another has said so."
+        return (
+            _fingerprint(watched) != self._seen or int(self._workers.store.compare_set("drift", "", "0")) != self._met
+        )
+
+    def _have_met(self, passes: int, wait: float) -> bool:
+        self._workers.store.set("drift", str(passes))
+        before, self._asked = self._asked, passes
+        return self._workers.all_ranks_reached("buffers", passes, before, wait)
+
+    def restart(self) -> None:
+        "Forget earlier meetings, because a loaded state counts backward passes anew."
+        self._checked = self._asked = 0
+
+
+def _fingerprint(buffers: dict[str, Tensor]) -> list[int]:
+    "A value that changes with the buffers. torch does not count writes through `.data`, and a sample may miss a row."
+    return [checksum(buffers.values(), _SAMPLE), *(b._version for b in buffers.values() if not b.is_inference())]
 
 # %% ../../nbs/distributed/buffers.ipynb #f6fdcd8e
 def running_norms(model: nn.Module) -> list[Any]:
@@ -275,7 +338,7 @@ class LatestInputs:
             except Exception as error:
                 errors.append(error)
 
-        with in_mode([self.module], is_training=False):
+        with in_mode([self.module], is_training=False), restoring_buffers(self.module):
             measure_statistics(norms, [attempt], average)
         average([failed := torch.tensor([float(bool(errors))], device=norms[0].running_mean.device)])
         if errors:

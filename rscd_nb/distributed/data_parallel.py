@@ -102,7 +102,7 @@ class GossipDataParallel(DDPInterface):
         module: The model, already on its device.
         device_ids: The module's GPU. Inputs are moved there.
         output_device, dim: Ignored.
-        broadcast_buffers: Whether buffers that the loop changes on rank 0 reach all ranks.
+        broadcast_buffers: Whether the buffers of rank 0 replace those of other ranks, except normalization statistics.
         init_sync: Whether all ranks start from the weights and buffers of rank 0.
         process_group: The ranks that train the model. Default: all.
         bucket_cap_mb: MiB of weights per message. Default: one message.
@@ -287,6 +287,8 @@ class GossipDataParallel(DDPInterface):
     def _before_forward(self, is_compiled: bool, args: Any, kwargs: Any) -> bool:  # True if the layers are to mix
         "Mix the buckets that the forward pass needs."
         self.monitor.before_forward()
+        if torch.is_grad_enabled():
+            self.monitor.evaluation.correct_drift()
         if torch.is_grad_enabled() and self.require_backward_grad_sync:
             sizes, gradients = self.engine.batch_sizes, self.monitor.gradients
             sizes.before_forward(self.engine.weights, (args, kwargs))
@@ -314,7 +316,7 @@ class GossipDataParallel(DDPInterface):
         self,
         batches: Iterable[Any] | None = None,  # this rank's batches for BatchNorm, such as a DataLoader
     ) -> Generator["GossipDataParallel"]:
-        """Swap in the mean of all replicas' weights and buffers, to evaluate or to save. All ranks must enter.
+        """Swap in the mean of all replicas and the buffers of rank 0, to evaluate or to save. All ranks must enter.
 
         The local replica is restored on exit. BatchNorm is recalibrated on `batches`, or else on the latest
         training inputs. With `sync_every="auto"` on a slow link, the replicas' differences are sent in fewer bits."""

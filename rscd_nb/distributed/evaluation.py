@@ -12,11 +12,12 @@ from contextlib import contextmanager, suppress
 from typing import Any
 
 import torch
+from rscd_nb.distributed.buffer_broadcast import broadcast_together, overwrite, running_statistics
 from torch import Tensor
 from torch.distributed import DistError
 
 from rscd_nb.distributed.bucket import GossipBucket
-from rscd_nb.distributed.buffers import Buffers, LatestInputs
+from rscd_nb.distributed.buffers import Buffers, DriftCorrection, LatestInputs
 from rscd_nb.distributed.engine import GossipEngine
 from rscd_nb.distributed.loaded_weights import LoadedWeights
 from rscd_nb.distributed.loop_check import GradientSharing
@@ -45,6 +46,7 @@ class Evaluation:
         self._workers, self._module = self._engine.workers, self._engine.module
         self._buffers, self._gradients, self._loaded = buffers, gradients, loaded
         self.latest_inputs = LatestInputs(self._module, self._workers.size)
+        self._drift = DriftCorrection(buffers)
         self.is_averaged = False  # inside `averaged()`
         self.is_within_step = False  # between a forward pass and its update
         self._evaluated = 0  # backward passes before the latest evaluation
@@ -58,6 +60,11 @@ class Evaluation:
         "Detect a call of the module that bypasses the wrapper, until the next forward pass."
         if not (self._gradients.are_averaged or self.is_within_step):
             self.direct_call.start()
+
+    def correct_drift(self) -> None:
+        "Broadcast the buffers of rank 0 if that is due, before a forward pass with gradients."
+        if not (self._gradients.are_averaged or self.is_averaged):
+            self._drift.correct(self._gradients.passes, self._gradients.time_to_meet)
 
     @contextmanager
     def averaged(
@@ -74,7 +81,8 @@ class Evaluation:
         stepped = {id(p) for bucket in engine.buckets for p in bucket.params}
         weights = [p for p in shared_parameters(self._module).values() if p.requires_grad or id(p) in stepped]
         with self._unwatched():
-            tensors, own, sums = [*weights, *self._buffers.to_average], [], []  # frozen weights are equal already
+            means = [*weights, *running_statistics(self._module)]  # frozen weights are equal already
+            tensors, own, sums = [*self._buffers.to_restore, *means], [], []
             was_averaged, self.is_averaged = self.is_averaged, True
             try:
                 with self._workers.communication(), engine.in_training_mode():
@@ -83,7 +91,11 @@ class Evaluation:
                         if engine.options.is_auto and not was_averaged:
                             bucket.record_edits(is_training=False)
                     own = [t.clone() for t in tensors]
-                    self._average(tensors, may_round)
+                    self._average(means, may_round)
+                    replaced = self._buffers.to_broadcast()
+                    tensors += [b for b in replaced if not b.is_floating_point()]
+                    own += [b.clone() for b in tensors[len(own) :]]
+                    broadcast_together(replaced, self._workers.process_group, self._workers.device)
                     self.latest_inputs.measure(self._workers.average, batches)
                     sums = [checksum([t]) for t in tensors] if keeps_edits else []
                 yield
@@ -92,7 +104,7 @@ class Evaluation:
                 with torch.no_grad(), engine.in_training_mode():
                     for k, (t, mine) in enumerate(zip(tensors, own)):
                         if not sums or sums[k] == checksum([t]):
-                            t.data.copy_(mine)
+                            overwrite(t, mine)
                     for bucket in engine.buckets:
                         bucket.read_weights()
 
@@ -149,7 +161,8 @@ class Evaluation:
             self._model.finish_pending()
         (self._mix_and_keep if engine.mixing_keeps_mean else engine.mix_all)(engine.buckets)
         with engine.changing(engine.buckets, is_training=False):
-            self._average([*weights, *self._buffers.to_average])
+            self._average([*weights, *running_statistics(self._module)])
+            broadcast_together(self._buffers.to_broadcast(), self._workers.process_group, self._workers.device)
             self.latest_inputs.measure(self._workers.average)
             for bucket in engine.buckets:
                 bucket.read_weights()
@@ -177,3 +190,4 @@ class Evaluation:
             self._evaluated, self._without_gradients = state["evaluated"], state["without_gradients"]
             self.latest_inputs.load_state_dict(state["norms"], self._workers.device)
         self._workers.restart("evaluate", self._evaluated)
+        self._drift.restart()

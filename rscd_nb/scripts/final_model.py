@@ -17,6 +17,7 @@ from weakref import WeakKeyDictionary
 
 import torch
 import torch.distributed as dist
+from ..distributed.buffer_broadcast import averaged_keys
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
@@ -176,13 +177,13 @@ class FinalModels:
             states, sizes = zip(*(_state_of(module, self._frozen[module]) for module in self._models))
             counts = [replacements.count() for _, replacements in self._models.values()]
             name = f"{int(os.environ.get('RANK', 0)):06}.replica"
-            _save({"states": list(states), "left_out": sum(sizes), "counts": counts}, Path(folder, name))
+            averaged = [sorted(averaged_keys(module)) for module in self._models]
+            replica = {"states": list(states), "left_out": sum(sizes), "counts": counts, "averaged": averaged}
+            _save(replica, Path(folder, name))
 
 # %% ../../nbs/scripts/final_model.ipynb #6377268d
-def _mean_of(values: Sequence[Any]) -> Any:
+def _mean_of(values: Sequence[Tensor]) -> Tensor:
     first = values[0]
-    if not isinstance(first, Tensor) or not first.is_floating_point():
-        return first
     return torch.stack(list(values)).to(torch.promote_types(first.dtype, torch.float32)).mean(0).to(first.dtype)
 
 
@@ -190,11 +191,13 @@ def average_replicas(
     files: Sequence[Path],  # by `FinalModels.save_replica`, in the order of ranks
     path: Path,  # to write
 ) -> int:  # bytes of frozen weights left out; raises UserError
-    "Save the mean of local replicas."
+    "Save the mean of local replicas. Whatever is not averaged is taken from the first."
     replicas, means = [torch.load(file, weights_only=True, mmap=True) for file in files], []
-    for states, counts in zip(zip(*(r["states"] for r in replicas)), zip(*(r["counts"] for r in replicas))):
+    for k, averaged in enumerate(replicas[0]["averaged"]):
+        states, counts = ([replica[key][k] for replica in replicas] for key in ("states", "counts"))
         if (rank := _replacing_rank(counts)) is not None:
             states = [states[rank]]
-        means.append({name: _mean_of([state[name] for state in states if name in state]) for name in states[0]})
+        values = {name: [state[name] for state in states if name in state] for name in states[0].keys() & averaged}
+        means.append(states[0] | {name: _mean_of(each) for name, each in values.items()})
     _save(means[0] if len(means) == 1 else means, path)
     return replicas[0]["left_out"]
