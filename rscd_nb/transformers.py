@@ -12,12 +12,12 @@ from copy import deepcopy
 from typing import Any
 
 import torch.distributed as dist
-from .distributed.buffer_broadcast import other_buffers, overwrite
 from torch import nn
 from transformers import Trainer, TrainerCallback
 from transformers.trainer_utils import EvalLoopOutput
 
 from .core import UserError
+from .distributed.buffer_broadcast import other_buffers, overwrite
 from .distributed.data_parallel import GossipDataParallel
 from .distributed.ddp_interface import check_transformers
 

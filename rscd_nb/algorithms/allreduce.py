@@ -21,6 +21,7 @@ from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDSt
 from .strategy import Parallel, average_
 from ..config import SHARED, TrainConfig
 from ..core import UserError
+from ..distributed.buffer_broadcast import restoring_buffers
 from ..distributed.compression import BLOCK, WIRES, Quantized, Wire, in_memory_order, lay_out
 from ..distributed.devices import is_gpu
 from ..distributed.gradient_ranges import CALIBRATION_STEPS
@@ -64,8 +65,9 @@ def allreduce_bytes(parallel: Parallel, workers: int) -> float:
 def _settle_buckets(parallel: Parallel) -> None:
     "Run two passes on blank images, after which DDP's bucket order is final."
     parallel.model.eval()  # keeps BatchNorm's statistics
-    for _ in range(2):
-        parallel(empty_batch(parallel.cfg, 2, parallel.world.device)).sum().backward()
+    with restoring_buffers(parallel.model):
+        for _ in range(2):
+            parallel(empty_batch(parallel.cfg, 2, parallel.world.device)).sum().backward()
     parallel.model.train()
 
 # %% ../../nbs/algorithms/allreduce.ipynb #b471ff08

@@ -20,6 +20,7 @@ from .strategy import Parallel
 from ..config import SHARED, TrainConfig
 from ..core import UserError, is_own
 from ..distributed.bucket import GossipBucket, SharedMoment, check_compression
+from ..distributed.buffer_broadcast import restoring_buffers
 from ..distributed.collectives import GradientMean, average_
 from ..distributed.compression import find_wire
 from ..distributed.engine import GossipEngine
@@ -68,7 +69,8 @@ def _in_ready_order(parallel: Parallel) -> list[tuple[str, Tensor]]:
     named, order = {n: p for n, p in model.named_parameters() if p.requires_grad}, []
     hooks = [p.register_post_accumulate_grad_hook(lambda _, name=n: order.append(name)) for n, p in named.items()]
     model.eval()  # keeps BatchNorm's statistics
-    parallel(empty_batch(parallel.cfg, 2, parallel.world.device)).sum().backward()
+    with restoring_buffers(model):
+        parallel(empty_batch(parallel.cfg, 2, parallel.world.device)).sum().backward()
     model.train()
     for hook in hooks:
         hook.remove()

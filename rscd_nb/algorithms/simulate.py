@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import cast
 
 import torch
-from ..distributed.buffer_broadcast import copy_buffers, drifting_buffers, overwrite, running_statistics
 from torch import Tensor, nn
 
 from .allreduce import ROUNDED, AllReduce, allreduce_bytes
@@ -24,6 +23,7 @@ from .registry import find_strategy, make_parallel, resolve_rounds
 from .strategy import Parallel, copy_of
 from ..config import TrainConfig
 from ..core import UserError
+from ..distributed.buffer_broadcast import copy_buffers, drifting_buffers, overwrite, running_statistics
 from ..distributed.buffers import running_norms
 from ..distributed.compression import find_wire, lay_out
 from ..distributed.devices import is_gpu

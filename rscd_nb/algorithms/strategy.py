@@ -16,6 +16,14 @@ from itertools import compress
 import torch
 import torch.distributed as dist
 from loguru import logger
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
+from torch.utils._pytree import tree_leaves
+
+from .gradients import EarlyUpdates, GradientScale, GradientWatch
+from ..config import TrainConfig
+from ..core import UserError
 from rscd_nb.distributed.buffer_broadcast import (
     BroadcastSchedule,
     averaged_keys,
@@ -26,14 +34,6 @@ from rscd_nb.distributed.buffer_broadcast import (
     other_buffers,
     restoring_buffers,
 )
-from torch import Tensor, nn
-from torch.optim import Optimizer
-from torch.optim.lr_scheduler import LRScheduler
-from torch.utils._pytree import tree_leaves
-
-from .gradients import EarlyUpdates, GradientScale, GradientWatch
-from ..config import TrainConfig
-from ..core import UserError
 from ..distributed.buffers import measure_statistics, running_norms
 from ..distributed.collectives import ConsensusSample as ConsensusSample
 from ..distributed.collectives import average_, local_mean

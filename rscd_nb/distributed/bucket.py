@@ -8,6 +8,7 @@ __all__ = ['FlatParameters', 'GossipBucket', 'saved_exchange', 'fill_buckets', '
 
 # %% ../../nbs/distributed/bucket.ipynb #5cfdd5ff
 import math
+import weakref
 from collections import defaultdict
 from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import ExitStack, contextmanager
@@ -40,6 +41,17 @@ from ..released import Renamed, moved_method
 from ..torch_patches import storage_uses
 
 # %% ../../nbs/distributed/bucket.ipynb #7a18277e
+def dimension_order(shape: Sequence[int], strides: Sequence[int]) -> tuple[int, ...]:
+    "Return the dimensions of a tensor from outermost to innermost in memory, without those of size one."
+    return tuple(sorted((dim for dim, size in enumerate(shape) if size > 1), key=lambda dim: -strides[dim]))
+
+
+def describe_layouts(named: Iterable[tuple[str, Tensor]]) -> dict[str, tuple[int, ...]]:
+    "Describe the memory formats of trained parameters, which must agree between ranks."
+    trained = ((name, p) for name, p in named if p.requires_grad)
+    return {f"the dimension order of {name}": dimension_order(p.shape, dense_stride(p)) for name, p in trained}
+
+
 class FlatBucket:
     "Parameters whose weights or gradients travel in one flat tensor."
 
@@ -49,11 +61,12 @@ class FlatBucket:
         starts: list[int],  # each parameter's offset in the flat tensor
     ) -> None:
         self.params, self._starts = params, starts
+        self._shapes, self._strides = [p.shape for p in params], [dense_stride(p) for p in params]
 
     def views(self, flat: Tensor) -> list[Tensor]:
-        "Return one view of `flat` for each parameter, with its shape and strides."
-        places = zip(self.params, self._starts)
-        return [flat[start : start + p.numel()].as_strided(p.shape, dense_stride(p)) for p, start in places]
+        "Return one view of `flat` for each parameter, with its shape and the strides of the bucket's layout."
+        places = zip(self._starts, self._shapes, self._strides)
+        return [flat[start : start + shape.numel()].as_strided(shape, strides) for start, shape, strides in places]
 
 # %% ../../nbs/distributed/bucket.ipynb #d3089ea7
 def _is_shared(p: Tensor) -> bool:
@@ -73,16 +86,62 @@ class FlatParameters(FlatBucket):
         self.names, params = [n for n, _ in named], [p for _, p in named]
         self.pieces, size = lay_out(params)
         super().__init__(params, [piece.start for piece in self.pieces])
-        self.flat = flat_zeros(size, device)
-        self._places = self.views(self.flat)
-        self._pointers = [place.data_ptr() for place in self._places]
+        self._use(flat_zeros(size, device))
         may_move = not has_graphs(device)
-        for p, place, piece in zip(self.params, self._places, self.pieces):
+        for k, (p, place, piece) in enumerate(zip(self.params, self._places, self.pieces)):
             place.copy_(p.detach())
             is_plain = p.dtype == torch.float32 and type(p.data) is type(self.flat)  # no tensor subclass
             if may_move and is_plain and p.numel() and not _is_shared(p):
                 memory = torch.from_dlpack(self.flat[piece.start : piece.start + p.numel()])
                 p.data = memory.as_strided(p.shape, place.stride())
+                self._lent[k] = weakref.ref(p.untyped_storage())
+
+    def _use(self, flat: Tensor) -> None:
+        "Keep the weights in this tensor, whose memory no parameter shares."
+        self.flat, self._places = flat, self.views(flat)
+        self._pointers = [place.data_ptr() for place in self._places]
+        self._lent: dict[int, weakref.ref] = {}  # the storages inside `flat`, by parameter
+        self._followed: tuple[list[int], list[Any]] = [], []  # the latest pointers; shapes and strides
+
+    def _move_flat(self) -> None:
+        "Move `flat` to new memory, and leave the old memory to the tensors that refer to it."
+        with torch.inference_mode(False):
+            self._use(flat_zeros(len(self.flat), self.flat.device).copy_(self.flat))
+
+    def follow_parameters(self) -> None:  # raises UserError
+        "Adapt to parameters whose storage, strides or dtype have been replaced."
+        now = [p.data_ptr() for p in self.params], [(p.shape, p.stride()) for p in self.params]
+        if now == self._followed:
+            return
+        if why := self.unsupported_change():
+            raise UserError(why)
+        left = [self._lent.pop(k) for k in list(self._lent) if not self._is_in_place(k)]
+        if any(storage() is not None for storage in left):
+            self._move_flat()
+        self._followed = now
+
+    def _is_in_place(self, k: int) -> bool:
+        p, order = self.params[k], dimension_order(self._shapes[k], self._strides[k])
+        return p.data_ptr() == self._pointers[k] and dimension_order(p.shape, p.stride()) == order
+
+    def unsupported_change(self) -> str:
+        "Return an error message if a parameter no longer fits its place, or else an empty string."
+        for name, p, shape in zip(self.names, self.params, self._shapes):
+            if p.device != self.flat.device:
+                return f"the weight {name} has moved from {self.flat.device} to {p.device}; move a copy instead."
+            if p.shape != shape or not p.is_floating_point():
+                was, now = (tuple(shape), tuple(p.shape)) if p.shape != shape else ("floating point", p.dtype)
+                return f"the weight {name} has changed from {was} to {now}; wrap the module again after that change."
+        return ""
+
+    def set_layout(self, strides: Sequence[Sequence[int]]) -> None:
+        "Order the elements of `flat` by these strides, as a saved state does."
+        pairs = zip(self._shapes, self._strides, strides)
+        if any(dimension_order(shape, own) != dimension_order(shape, saved) for shape, own, saved in pairs):
+            self._strides = list(map(tuple, strides))
+            self._move_flat()
+            for place, p in zip(self._places, self.params):
+                place.copy_(p.detach())
 
     @property
     def padding(self) -> Tensor:
@@ -95,8 +154,11 @@ class FlatParameters(FlatBucket):
     def _copied(self) -> dict[torch.dtype, list[int]]:
         "Indices of the parameters that do not share the memory of `flat`, by dtype."
         found = defaultdict(list)
-        if [p.data_ptr() for p in self.params] == self._pointers:  # the usual case, several times in each step
+        pointers = [p.data_ptr() for p in self.params]
+        if pointers == self._pointers:  # the usual case, several times in each step
             return found
+        if pointers != self._followed[0]:
+            self.follow_parameters()
         for k, (p, pointer) in enumerate(zip(self.params, self._pointers)):
             if p.data_ptr() != pointer and p.numel():
                 found[p.dtype].append(k)
@@ -222,6 +284,7 @@ class GossipBucket(FlatParameters, Renamed):
         self.may_change = False  # whether a script may edit the weights while they are in flight
         self.is_sent_late = False  # sent at the next forward pass, because the loop edits weights after each step
         self.edits = EditLog()
+        self._followed_in = -1  # the latest step in which shapes and strides were compared
 
     def restart_wire(
         self,
@@ -277,6 +340,9 @@ class GossipBucket(FlatParameters, Renamed):
     def record_edits(self, is_training: bool) -> None:
         "Add the edits since `note_own_change` to `self.edits`."
         if self.may_change:
+            if not is_training or self._followed_in != self.steps:  # they can change while the memory stays the same
+                self._followed_in = self.steps
+                self.follow_parameters()
             self.edits.add(
                 self._changes.take_changes(not self._copied, self.steps if is_training else None), self.steps
             )
@@ -301,6 +367,7 @@ class GossipBucket(FlatParameters, Renamed):
             "rounds_left": self.rounds_left,
             "padding": self.flat[self.padding],
             "flat": self.flat if self._copied else None,
+            "strides": [list(strides) for strides in self._strides],
             "wire": [[list(group), state] for group, state in self.wire_state.items()],
             "pending": saved_exchange(self.pending),
             "moment": self.moment and saved_exchange(self.moment.pending),
@@ -323,9 +390,11 @@ class GossipBucket(FlatParameters, Renamed):
         self.rounds, self.steps = state["rounds"], state.get("steps", 0)
         self.rounds_left = state.get("rounds_left", 0)
         self.sent_in = self.steps if self.rounds_left else 0
+        self.set_layout(state.get("strides", self._strides))
+        copied = [k for numbers in self._copied.values() for k in numbers]
+        for at in self.spans(copied) if state.get("flat") is not None else ():  # the rest is the model's own memory
+            self.flat[at] = state["flat"][at].to(self.flat.device)
         self.flat[self.padding] = state["padding"].to(self.flat.device)
-        if state.get("flat") is not None:
-            self.flat.copy_(state["flat"])
         self.wire_state = {tuple(group): self._here(tensors) for group, tensors in state["wire"]}
         self.pending = self._exchange_again(state["pending"])
         if self.moment:

@@ -45,7 +45,7 @@ def averaged_keys(module: nn.Module) -> set[str]:
     return {key for key, t in state.items() if isinstance(t, Tensor) and t.is_floating_point() and id(t) not in others}
 
 # %% ../../nbs/distributed/buffer_broadcast.ipynb #3b9fb353
-_MAX_RESTORED = 2**22  # elements; larger buffers are tables or packed weights
+MAX_RESTORED = 2**22  # elements; larger buffers are tables or packed weights
 
 
 def overwrite(tensor: Tensor, value: Tensor) -> None:
@@ -67,7 +67,7 @@ def copy_buffers(source: Mapping[str, Tensor], target: Mapping[str, Tensor]) -> 
 @contextmanager
 def restoring_buffers(module: nn.Module) -> Generator[None]:
     "Undo in-place changes of the buffers that are not running statistics."
-    saved = [(b, b.detach().clone()) for b in drifting_buffers(module).values() if b.numel() <= _MAX_RESTORED]
+    saved = [(b, b.detach().clone()) for b in drifting_buffers(module).values() if b.numel() <= MAX_RESTORED]
     try:
         yield
     finally:

@@ -17,7 +17,14 @@ from typing import Any
 
 import torch
 from loguru import logger
+from torch import Tensor, nn
+from torch.nn.modules.batchnorm import _BatchNorm, _NormBase
+from torch.nn.utils.rnn import PackedSequence
+from torch.utils._pytree import tree_map
+
+from ..core import UserError
 from rscd_nb.distributed.buffer_broadcast import (
+    MAX_RESTORED,
     BroadcastSchedule,
     broadcast_together,
     differing_by_name,
@@ -25,12 +32,6 @@ from rscd_nb.distributed.buffer_broadcast import (
     other_buffers,
     restoring_buffers,
 )
-from torch import Tensor, nn
-from torch.nn.modules.batchnorm import _BatchNorm, _NormBase
-from torch.nn.utils.rnn import PackedSequence
-from torch.utils._pytree import tree_map
-
-from ..core import UserError
 from .devices import is_capturing
 from .input_history import InputHistory
 from .replicas import checksum, in_mode, shared_buffers
@@ -59,13 +60,15 @@ class Buffers:
         self._changes: dict[str, tuple[int, int]] = {}  # by buffer: the number of its latest change, and of parts
         self._asked, self._cost = 0.0, 1.0  # time of the latest poll, and seconds of the fastest
         self._passes = 0  # since the latest poll
+        self._loaded: list[tuple[int, int]] = []  # `_state` after the latest `load_state_dict`
+        self._resumed: set[int] = set()  # buffers that each rank loads from its own checkpoint
         self._waiting: list[tuple[int, int, Tensor]] = []  # changes not yet due: backward pass, buffer index, value
 
     @property
     def to_restore(self) -> list[Tensor]:
         "The buffers that `averaged()` restores even if it has not replaced them, besides running statistics."
         others = other_buffers(self.module) if self.are_shared or self.workers.size == 1 else {}
-        return [b for b in others.values() if b.is_floating_point()]
+        return [b for b in others.values() if b.is_floating_point() or b.numel() <= MAX_RESTORED]
 
     def to_broadcast(self) -> list[Tensor]:
         "Return the buffers that the averaged model takes from rank 0, if they differ. All ranks must call it."
@@ -85,6 +88,18 @@ class Buffers:
         "Attribute all changes so far to the model itself, so that they stay local."
         if self.are_watched:
             self._seen = self._state()
+
+    def note_load(self) -> None:
+        "Remember the buffers that `load_state_dict` has just written."
+        self._loaded = self._state()
+
+    def edited(self) -> list[int]:
+        "Return the indices of the buffers that the loop has changed."
+        return [k for k, now in enumerate(self._state()) if str(k) in self._changes or now != self._seen[k]]
+
+    def resume(self, edited: Sequence[int]) -> None:
+        "Let each rank keep the buffers that it loads before the next forward pass, except these."
+        self._resumed = set(range(len(self._places))) - set(edited)
 
     def exchange(self, passes: int, is_due: bool = False) -> None:
         "Publish changes on rank 0, or apply those made within `passes` backward passes. `is_due` forces a poll."
@@ -106,8 +121,9 @@ class Buffers:
         "Write the buffers that the loop has changed to the store, replacing their earlier values."
         store: Any = self.workers.store
         before, self._seen = self._seen, self._state()
+        resumed, self._resumed = {k for k in self._resumed if self._loaded[k : k + 1] == [self._seen[k]]}, set()
         for k, (buffers, name) in enumerate(self._places):
-            if before[k] != self._seen[k] and (buffer := buffers.get(name)) is not None:
+            if before[k] != self._seen[k] and k not in resumed and (buffer := buffers.get(name)) is not None:
                 number = self._changes.get(str(k), (0, 0))[0] + 1
                 torch.save([passes, buffer.detach().cpu().clone()], file := io.BytesIO())
                 file.seek(0)

@@ -25,7 +25,7 @@ from torch import nn
 from torch.distributed.algorithms.join import Join, JoinHook
 
 from ..core import UserError
-from .bucket import GossipBucket
+from .bucket import GossipBucket, describe_layouts
 from .collectives import consensus_distance as distance_to_mean
 from .ddp_interface import DDPInterface, original_ddp, take_attributes
 from .devices import is_gpu, synchronize
@@ -75,8 +75,8 @@ def _broadcast_start(workers: Workers, tensors: list[torch.Tensor]) -> None:
         synchronize(workers.device)
     if (seconds := time.monotonic() - began) > _SLOW_BROADCAST and workers.rank == 0:
         logger.info(
-            f"broadcasting the initial weights took {seconds:.0f} s; nothing is sent if all ranks call "
-            "torch.manual_seed with one seed before they build the model"
+            f"broadcasting the initial weights took {seconds:.0f} s; nothing is sent if all ranks build the model "
+            "after torch.manual_seed with one seed; afterwards set a seed per rank, so that their batches differ"
         )
 
 
@@ -240,6 +240,7 @@ class GossipDataParallel(DDPInterface):
             alike |= {"topology": self.topology.rounds, "workers_per_node": None}
             for name, p in weights.items():
                 alike[f"the weight {name}"] = f"{tuple(p.shape)} {p.dtype}{'' if p.requires_grad else ' frozen'}"
+            alike |= describe_layouts(weights.items())
             alike |= {f"the buffer {name}": f"{tuple(b.shape)} {b.dtype}" for name, b in buffers.items()}
         except UserError as e:
             alike = str(e)

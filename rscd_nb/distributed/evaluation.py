@@ -12,11 +12,11 @@ from contextlib import contextmanager, suppress
 from typing import Any
 
 import torch
-from rscd_nb.distributed.buffer_broadcast import broadcast_together, overwrite, running_statistics
 from torch import Tensor
 from torch.distributed import DistError
 
 from rscd_nb.distributed.bucket import GossipBucket
+from rscd_nb.distributed.buffer_broadcast import broadcast_together, overwrite, running_statistics
 from rscd_nb.distributed.buffers import Buffers, DriftCorrection, LatestInputs
 from rscd_nb.distributed.engine import GossipEngine
 from rscd_nb.distributed.loaded_weights import LoadedWeights
@@ -46,7 +46,7 @@ class Evaluation:
         self._workers, self._module = self._engine.workers, self._engine.module
         self._buffers, self._gradients, self._loaded = buffers, gradients, loaded
         self.latest_inputs = LatestInputs(self._module, self._workers.size)
-        self._drift = DriftCorrection(buffers)
+        self._drift, loaded.on_load = DriftCorrection(buffers), buffers.note_load
         self.is_averaged = False  # inside `averaged()`
         self.is_within_step = False  # between a forward pass and its update
         self._evaluated = 0  # backward passes before the latest evaluation
@@ -82,7 +82,7 @@ class Evaluation:
         weights = [p for p in shared_parameters(self._module).values() if p.requires_grad or id(p) in stepped]
         with self._unwatched():
             means = [*weights, *running_statistics(self._module)]  # frozen weights are equal already
-            tensors, own, sums = [*self._buffers.to_restore, *means], [], []
+            tensors, own, sums = [*([] if keeps_edits else self._buffers.to_restore), *means], [], []
             was_averaged, self.is_averaged = self.is_averaged, True
             try:
                 with self._workers.communication(), engine.in_training_mode():
@@ -93,8 +93,10 @@ class Evaluation:
                     own = [t.clone() for t in tensors]
                     self._average(means, may_round)
                     replaced = self._buffers.to_broadcast()
-                    tensors += [b for b in replaced if not b.is_floating_point()]
-                    own += [b.clone() for b in tensors[len(own) :]]
+                    if not keeps_edits:  # else all keep those of rank 0: restoring only some could mix two states
+                        saved = set(map(id, tensors))
+                        tensors += [b for b in replaced if id(b) not in saved]
+                        own += [b.clone() for b in tensors[len(own) :]]
                     broadcast_together(replaced, self._workers.process_group, self._workers.device)
                     self.latest_inputs.measure(self._workers.average, batches)
                     sums = [checksum([t]) for t in tensors] if keeps_edits else []
@@ -140,6 +142,8 @@ class Evaluation:
             return
         if sum(len(bucket.flat) for bucket in buckets) >= _SMALL_MODEL and now - before < _MIN_PASSES:
             return
+        if any(bucket.unsupported_change() for bucket in buckets):  # such as a trained model that has moved to the CPU
+            return
         self._evaluated, are_together = now, False
         with suppress(DistError):  # the store has ended with rank 0, and this worker evaluates alone
             self._buffers.exchange(now)
@@ -182,12 +186,14 @@ class Evaluation:
     def state_dict(self) -> dict[str, Any]:
         "Return what a resumed training needs to average at the same evaluations, with the same BatchNorm inputs."
         counts = {"evaluated": self._evaluated, "without_gradients": self._without_gradients}
-        return counts | {"norms": self.latest_inputs.state_dict()}
+        return counts | {"norms": self.latest_inputs.state_dict(), "edited_buffers": self._buffers.edited()}
 
     def load_state_dict(self, state: dict[str, Any] | None) -> None:
         "Restore a state. Early releases saved none."
         if state:
             self._evaluated, self._without_gradients = state["evaluated"], state["without_gradients"]
             self.latest_inputs.load_state_dict(state["norms"], self._workers.device)
+            if "edited_buffers" in state:
+                self._buffers.resume(state["edited_buffers"])
         self._workers.restart("evaluate", self._evaluated)
         self._drift.restart()

@@ -6,6 +6,7 @@
 __all__ = []
 
 # %% ../../nbs/distributed/loaded_weights.ipynb #8d0743a6
+from collections.abc import Callable
 from typing import Any
 from weakref import WeakSet
 
@@ -25,7 +26,9 @@ _watchers: WeakSet["LoadedWeights"] = WeakSet()
 def weights_loaded(module: nn.Module, incompatible_keys: Any) -> None:
     "A `load_state_dict` hook. It is a plain function, so that the module can be copied and pickled."
     for watcher in _watchers:
-        watcher.has_new_weights |= watcher._engine.module is module
+        if watcher._engine.module is module:
+            watcher.has_new_weights = True
+            watcher.on_load()
 
 
 class LoadedWeights:
@@ -35,6 +38,7 @@ class LoadedWeights:
         self._engine, self._workers = engine, engine.workers
         self.has_new_weights = self.has_new_state = False  # loaded since the last step
         self._start: int | None = None  # checksum of the weights that all were given when the model was wrapped
+        self.on_load: Callable[[], None] = lambda: None  # called after `load_state_dict`
         _watchers.add(self)
         engine.module.register_load_state_dict_post_hook(weights_loaded)
 

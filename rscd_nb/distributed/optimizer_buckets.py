@@ -13,7 +13,7 @@ from typing import Any
 from torch import Tensor
 from torch.optim import Optimizer
 
-from rscd_nb.distributed.bucket import GossipBucket, SharedMoment
+from rscd_nb.distributed.bucket import GossipBucket, LayerBuckets, SharedMoment, describe_layouts
 from rscd_nb.distributed.engine import GossipEngine
 from rscd_nb.distributed.loop_check import optimizers_of, shares_moment
 from rscd_nb.distributed.replicas import shared_parameters, trained_parameters
@@ -53,6 +53,12 @@ class OptimizerBuckets:
 
     def _divide(self, ids: set[int], optimizer: Optimizer) -> list[GossipBucket]:
         "Return buckets that hold exactly these parameters, splitting existing ones if necessary."
+        present = set(map(id, shared_parameters(self._engine.module).values()))
+        ids &= present
+        for bucket in [b for b in self._buckets if present.isdisjoint(map(id, b.params))]:  # replaced by new objects
+            bucket.wait()
+            self._buckets.remove(bucket)
+            self._stepped_by.clear()
         partly = [b for b in self._buckets if 0 < sum(id(p) in ids for p in b.params) < len(b.params)]
         if partly:
             self._engine.end_overlap()
@@ -71,7 +77,8 @@ class OptimizerBuckets:
 
     def add_buckets(self, named: Sequence[tuple[str, Tensor]], optimizer: Optimizer | None = None) -> None:
         "Create buckets for parameters in the order of the forward pass. Their optimizer is looked up if not given."
-        self._workers.check_alike("optimizer.step()", {f"the weight {name}": "stepped" for name, _ in named})
+        stepped = {f"the weight {name}": "stepped" for name, _ in named}
+        self._workers.check_alike("optimizer.step()", stepped | describe_layouts(named))
         stepper: Any = optimizer or next(optimizers_of(p for _, p in named), None)
         channels = 2 if shares_moment(stepper) else 1
         buckets = self._engine.new_buckets(named, channels)
@@ -79,6 +86,7 @@ class OptimizerBuckets:
             bucket.may_change = True
             if channels == 2:
                 bucket.moment = SharedMoment(stepper, bucket.params, bucket.channel + 1)
+        self._engine.layers = LayerBuckets(self._engine.module)  # it may not know these parameters
         with self._engine.loading_kernels():
             self._engine.connect(buckets)
             for bucket in buckets:

@@ -17,16 +17,25 @@ from weakref import WeakKeyDictionary
 
 import torch
 import torch.distributed as dist
-from ..distributed.buffer_broadcast import averaged_keys
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from ..core import replacing, writing
+from ..distributed.buffer_broadcast import averaged_keys
+from ..distributed.devices import on_device
 from ..distributed.process_group import gather
 from .traffic import gossip_of
 
 # %% ../../nbs/scripts/final_model.ipynb #ac848890
 _TENSORS, _VALUES = 32, 4  # of a sample, about
+
+
+def _values_of(p: Tensor) -> Tensor:  # (_VALUES,)
+    "Evenly spaced elements, the same in every memory format."
+    step = p.numel() // _VALUES
+    if not p.is_contiguous():
+        return p.take(torch.arange(_VALUES, device=p.device) * step)
+    return p.view(-1)[::step][:_VALUES] if step else p.view(-1)[:1].expand(_VALUES)
 
 
 class Replacements:
@@ -42,9 +51,7 @@ class Replacements:
         self._reset()
 
     def _sample(self) -> Tensor:  # (tensors, values)
-        in_order = (p if p.is_contiguous() else p.permute(p.dim_order()) for p in self._sampled.values())
-        flats = (p.detach().reshape(-1) for p in in_order)  # views, also of channels_last
-        rows = [f[:: len(f) // _VALUES][:_VALUES] if len(f) >= _VALUES else f[:1].expand(_VALUES) for f in flats]
+        rows = [_values_of(p.detach()) for p in self._sampled.values()]
         return torch.stack([row.to(self._device, torch.float32) for row in rows]).nan_to_num()
 
     def _reset(self) -> None:
@@ -119,6 +126,20 @@ def _unwrapped(model: Any) -> nn.Module:
     return getattr(model.module, "_orig_mod", model.module)
 
 
+@contextmanager
+def _on_training_device(module: nn.Module, gossip: Any) -> Generator[None]:
+    "Move a module that the script has moved, as Lightning does after training, back to where gossip averages it."
+    now = next(module.parameters()).device
+    is_moved = gossip and gossip.engine.buckets and all(p.device == now != gossip.device for p in module.parameters())
+    try:
+        if is_moved:
+            module.to(gossip.device)
+        yield
+    finally:
+        if is_moved:
+            module.to(now)
+
+
 class FinalModels:
     "A script's wrapped models, kept until it ends."
 
@@ -165,8 +186,11 @@ class FinalModels:
 
     def save(self, path: str) -> dict[str, Any]:  # "left_out": bytes; "ranks" whose weights replace a mean
         "Write the averaged models, once on each machine. All workers call it together."
-        self._saved = {module: self._saved.get(module) or self._final_state(module) for module in self._models}
-        states, sizes, ranks = zip(*self._saved.values())
+        for module, (model, _) in self._models.items():
+            if module not in self._saved:
+                with on_device((gossip_of(model) or model).device), _on_training_device(module, gossip_of(model)):
+                    self._saved[module] = self._final_state(module)
+        states, sizes, ranks = zip(*(self._saved[module] for module in self._models))
         if int(os.environ.get("LOCAL_RANK", dist.get_rank())) == 0:
             _save(states[0] if len(states) == 1 else list(states), path)
         return {"left_out": sum(sizes), "ranks": sorted({rank for rank in ranks if rank is not None})}
