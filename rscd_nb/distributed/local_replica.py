@@ -157,10 +157,10 @@ class LocalReplica:
         "Return a context for waiting on the network, during which an engine may load its compiled kernels."
         return nullcontext()
 
-    def connect(self, buckets: Sequence[GossipBucket]) -> None:
-        "Open the transport for new buckets. All workers must call it."
+    def connect(self, buckets: Sequence[GossipBucket], beside: GossipBucket | None = None) -> None:
+        "Open the transport for new buckets, sharing the NCCL groups of `beside`. All workers must call it."
         channels = sum(2 if bucket.moment else 1 for bucket in buckets)
-        exchange = self.workers.open_exchange(self.topology, channels)
+        exchange = self.workers.open_exchange(self.topology, channels, beside.exchange if beside else None)
         for bucket in buckets:
             bucket.exchange = exchange
             self._apply_shares(bucket)

@@ -88,9 +88,16 @@ class OptimizerBuckets:
                 bucket.moment = SharedMoment(stepper, bucket.params, bucket.channel + 1)
         self._engine.layers = LayerBuckets(self._engine.module)  # it may not know these parameters
         with self._engine.loading_kernels():
-            self._engine.connect(buckets)
+            self._engine.connect(buckets, self._in_step_with(stepper) if stepper else None)
             for bucket in buckets:
                 self.remember_weights(bucket)
+
+    def _in_step_with(self, optimizer: Optimizer) -> GossipBucket | None:
+        "Return a bucket that all ranks send in one order with the optimizer's: its own, or one that none steps."
+        own = set(map(id, weights_of(optimizer)))
+        if found := next((bucket for bucket in self._buckets if id(bucket.params[0]) in own), None):
+            return found
+        return next((bucket for bucket in self._buckets[-1:] if not any(optimizers_of(bucket.params))), None)
 
     def remember_weights(self, bucket: GossipBucket) -> None:
         "Restart the bucket's exchanges, with rank 0's weights as the reference of the compression."
