@@ -254,6 +254,7 @@ website:
           - analysis/statistics.ipynb
           - analysis/number_format.ipynb
           - analysis/runs.ipynb
+          - analysis/factors.ipynb
           - analysis/spreadsheet.ipynb
           - analysis/compare.ipynb
           - analysis/figures.ipynb
@@ -264,6 +265,10 @@ website:
           - analysis/mistakes.ipynb
           - analysis/training_time.ipynb
           - analysis/report_text.ipynb
+          - analysis/report_markdown.ipynb
+          - analysis/report_html.ipynb
+          - analysis/report_folder.ipynb
+          - analysis/report_readme.ipynb
           - analysis/report.ipynb
           - analysis/recommendation.ipynb
           - analysis/recommendation_report.ipynb
@@ -272,6 +277,18 @@ website:
           - analysis/legends.ipynb
           - lab.ipynb
           - analysis/quickstart.ipynb
+      - section: Sections of a report
+        contents:
+          - reporting/blocks.ipynb
+          - reporting/run_set.ipynb
+          - reporting/datasets.ipynb
+          - reporting/training_setup.ipynb
+          - reporting/update_rules.ipynb
+          - reporting/summary.ipynb
+          - reporting/answer.ipynb
+          - reporting/curves.ipynb
+          - reporting/classes.ipynb
+          - reporting/original_study.ipynb
           - analysis/runs_method.ipynb
           - analysis/runs_results.ipynb
       - section: Interfaces and integrations

@@ -376,7 +376,7 @@ def sweep_command(
         from rscd_nb.analysis.report import write_reports
         from rscd_nb.data.class_folders import warn_if_split_is_stale
         from rscd_nb.data.stand_in import write_missing
-        from rscd_nb.jobs.sweep import SomeFailed, finished, load_sweep, run_in_turn, run_side_by_side, submit, workers_of
+        from rscd_nb.jobs.sweep import SomeFailed, finished, gpu_type_of, load_sweep, run_in_turn, run_side_by_side, submit, workers_of
         from rscd_nb.training.run_code import log_edits
 
     if network and (slurm or jobs > 1):
@@ -388,7 +388,8 @@ def sweep_command(
         raise UserError(f"{options[0]} is taken as an sbatch option: name a script with --slurm, or leave it out.")
     nodes, per_node = workers_of(slurm, options or ()) if slurm else (1, nproc)
     log_edits()
-    done = [finished(this.config(i), nodes * per_node, runs, network) for i in range(len(this))]
+    gpu_type = gpu_type_of(slurm, options or ()) if slurm else None
+    done = [finished(this.config(i), nodes * per_node, runs, network, gpu_type) for i in range(len(this))]
     print(f"{sum(done)} of {len(this)} runs have finished; {'all of them have' if len(this) > 1 else 'it has'} {this.words()}")
     for i in range(len(this)):
         print(f"{i:3d} {'finished' if done[i] else 'to do':9} {this.words(i)}".rstrip())
@@ -591,26 +592,34 @@ def export_command(
 def report(
     runs: Annotated[Path, typer.Option(parser=expand, help="Folder of runs.")] = Path("runs"),
     out: Annotated[Optional[Path], typer.Option(parser=expand, help="Folder for method.md, results.md, report.html and figures/ (default: RUNS/report).")] = None,
-    readme: Annotated[Optional[Path], typer.Option(parser=expand, help="Write this project's own study report, and its README here.")] = None,
+    readme: Annotated[Optional[Path], typer.Option(parser=expand, help="Markdown file whose sections Method and Results get the report. With this project's records, its whole README is written.")] = None,
 ):
     """Write Method and Results from finished runs.
 
     Example: rscd report --runs runs
     """
     with fast_imports():
-        from rscd_nb.analysis.report import NEEDED, write_readme, write_reports
+        from rscd_nb.analysis.report import NEEDED, is_study, write_readme, write_reports
+        from rscd_nb.analysis.report_readme import check_not_filled, fill_readme, read_readme
         from rscd_nb.jobs.processes import start_forkserver
         from rscd_nb.records import relink
 
     start_forkserver(clean=True, modules=NEEDED)
     out = out or runs / "report"
+    of_study = readme is not None and is_study(runs)
     if readme:
         check_folder(readme.absolute().parent, "--readme")
-    write_reports(runs, out, of_study=readme is not None)
+        read_readme(readme)
+    if of_study:
+        check_not_filled(readme)
+    write_reports(runs, out, of_study)
     for page in ("results.md", "report.html"):
         relink(out / page)
-    if readme:
+    if of_study:
         write_readme(out, readme)
+    elif readme:
+        fill_readme(out, readme)
+        print(f"Method and Results are in {readme}")
     print(f"the report is in {out / 'results.md'} and {out / 'method.md'}; as one page: {out / 'report.html'}")
 
 # %% ../nbs/80_cli.ipynb #6e367363

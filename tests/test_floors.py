@@ -14,7 +14,7 @@ from rscd_nb.exports import is_added
 PACKAGE = Path(rscd_nb.__file__).parent
 # "": rscd_nb itself
 LIBRARY = ("distributed", "launcher", "scripts")
-STUDY = ("data", "models", "algorithms", "training", "inference", "jobs", "benchmarks", "analysis")
+STUDY = ("data", "models", "algorithms", "training", "inference", "jobs", "benchmarks", "analysis", "reporting")
 FLOORS = ("", *LIBRARY, *STUDY, "legacy")
 BASE = ("core", "signals", "torch_patches", "methods", "released")  # what the library may import of rscd_nb itself
 KNOWN = {"released": ("config.TrainConfig",)}  # only when a script's own compression reads a key of the configuration

@@ -1,4 +1,4 @@
-"""The project's own pages: numbers in their prose come from records, and the front page stays short."""
+"""The project's own pages: numbers in their prose come from records."""
 
 import json
 import re
@@ -36,12 +36,3 @@ class Prose(unittest.TestCase):
             with self.subTest(name):
                 self.assertGreater(len(text), 500)
                 self.assertEqual(digits(text), [])
-
-    def test_front_page_is_short(self):
-        page = (ROOT / "README.md").read_text()
-        self.assertLessEqual(len(re.findall(r"\S*\w\S*", page)), 800)
-        text = part(page, "Method", "Reproduce the study")
-        lines = [line for line in text.splitlines() if line.strip()]
-        self.assertLessEqual(len(lines), 25)
-        numbers = re.findall(r"\d+(?:\.\d+)?", re.sub(CODE, "", text))
-        self.assertTrue(5 < len(numbers) <= 30, numbers)

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 import numpy as np
 import pandas as pd
 
+from .factors import grouped
 from .runs import Run, Setting, settings
 from rscd_nb.analysis.statistics import (
     best_learning_rate,
@@ -109,6 +110,7 @@ def _conditions(setting: Setting) -> dict:
         "epochs": setting.epochs_trained,
         "speed": setting.network or "",
         "simulated": setting.simulated,
+        "gpu": setting.gpu,
     }
 
 
@@ -117,15 +119,25 @@ def _training_seconds(runs: Sequence[Run]) -> float:
     return float(np.mean([np.nan if run.untimed else run.record["times"]["train_seconds"] for run in runs]))
 
 
+def _by_name(methods: Sequence[Method]) -> dict[str, Method]:
+    "Of methods with one name, the one with most seeds, or else the most accurate, keeps it; others add what differs."
+    named = {}
+    for namesakes in grouped(sorted(methods, key=lambda method: len(method.judged)), lambda method: method.name):
+        first = max(namesakes, key=lambda method: (len(method.judged), sum(method.judged.values())))
+        for method in namesakes:
+            rule, other = (one.rates[one.best][0].rule for one in (method, first))
+            differences = ", ".join(f"{key} {rule[key]}" for key in rule if rule[key] != other[key])
+            named[f"{method.name} ({differences})" if differences else method.name] = method
+    return named
+
+
 def outcomes(
     runs: list[Run],  # of any settings
 ) -> pd.DataFrame:  # a row for each method in each setting
     "Where methods ended: top-1 in percent, points above All-Reduce with half a 95 % interval, seconds of training."
     rows = []
     for group in settings(runs).values():
-        judged: dict[str, tuple[dict[int, float], list[Run]]] = {}
-        for method in sorted(methods_of(group), key=lambda method: len(method.judged)):
-            judged[method.name] = method.judged, method.rates[method.best]
+        judged = {name: (one.judged, one.rates[one.best]) for name, one in _by_name(methods_of(group)).items()}
         reference, _ = judged.get("All-Reduce", ({}, []))
         for name, (top1, members) in judged.items():
             if not top1:

@@ -7,19 +7,23 @@ __all__ = ['draw_gains', 'draw_step_times', 'draw_trade_off', 'draw_against', 'd
 
 # %% ../../nbs/analysis/figures.ipynb #4ed29b13
 import math
+import textwrap
 from collections.abc import Sequence
+from typing import Any
 
 import matplotlib.pyplot as plt
 import numpy as np
 import pandas as pd
 from matplotlib.axes import Axes
+from matplotlib.axis import Axis
 from matplotlib.figure import Figure
 
+from .factors import Row, rows_of
 from .number_format import plain
-from .runs import Run, method_names
+from .runs import Run
 from ..data.fonts import drawn
 from ..data.partition import shortened
-from ..methods import colour_of_label, colours_of, in_words, label_ends, line_styles, spread_out
+from ..methods import colour_of_label, colours_of, label_ends, line_styles, spread_out
 
 # %% ../../nbs/analysis/figures.ipynb #2ef6d90a
 def draw_gains(
@@ -132,30 +136,48 @@ def draw_against(
     return fig
 
 # %% ../../nbs/analysis/figures.ipynb #4bad3411
+AXIS_LABELS = {
+    "epoch": "epoch",
+    "train_seconds": "training time (s)",
+    "top1": "validation top-1 accuracy (%)",
+    "train_loss": "training loss",
+    "val_loss": "validation loss",
+}
+
+
+def mean_curve(row: Row, x: str) -> pd.DataFrame:  # a line per validation; empty without times
+    "The mean of a row's metrics over its seeds."
+    runs = row.timed if x == "train_seconds" else row.runs
+    lines = pd.DataFrame([line for run in runs for line in run.curve], columns=["step", *AXIS_LABELS], dtype=float)
+    return lines.groupby("step").mean()
+
+
+def figure_text(text: str, width: int = 200) -> str:
+    "A name that matplotlib draws literally, wrapped to a number of characters."
+    return textwrap.fill(text, width).replace("$", r"\$")
+
+# %% ../../nbs/analysis/figures.ipynb #0711fc1f
 def draw_curves(
-    runs: Sequence[Run],  # of one setting
+    runs: Sequence[Run],  # of any settings
 ) -> Figure:
-    "Validation top-1 over epochs, and over training time if the runs have times: a line a method, the mean of seeds."
-    columns = {"epoch": "epoch"}
-    if not any(run.untimed for run in runs):
-        columns["train_seconds"] = "training time (s)"
+    "Validation top-1 over epochs, and over training time if all runs have times: the mean of each set of repetitions."
+    columns = ["epoch"] + ["train_seconds"] * (not any(run.untimed for run in runs))
     fig, axes = plt.subplots(1, len(columns), figsize=(4.6 * len(columns), 3.6), sharey=True, layout="constrained")
-    names = method_names(runs)
-    rows = pd.DataFrame(line | {"method": names[in_words(run.rule)]} for run in runs for line in run.curve)
-    styles = line_styles([*rows["method"].unique()])
-    for ax, (column, title) in zip(np.atleast_1d(axes), columns.items(), strict=True):
-        for k, (method, mine) in enumerate(rows.groupby("method", sort=False)):
-            curve = mine.groupby("epoch")[[column, "top1"]].mean()
-            ax.plot(curve[column], curve["top1"], marker="os^Dv"[k % 5], ms=3.5, label=method, **styles[str(method)])
-        ax.set(xlabel=title)
+    rows, first = rows_of(runs), np.atleast_1d(axes)[0]
+    styles = line_styles([row.label for row in rows])
+    for ax, x in zip(np.atleast_1d(axes), columns, strict=True):
+        for k, row in enumerate(rows):
+            curve, look = mean_curve(row, x), {"marker": "os^Dv"[k % 5], "ms": 3.5} | styles[row.label]
+            ax.plot(curve[x], curve["top1"], label=figure_text(row.label), **look)
+        ax.set(xlabel=AXIS_LABELS[x])
         ax.grid(alpha=0.3)
-    np.atleast_1d(axes)[0].set_ylabel("validation top-1 accuracy (%)")
-    np.atleast_1d(axes)[0].locator_params(axis="x", integer=True)  # epochs
-    if rows["method"].nunique() <= 6:
-        np.atleast_1d(axes)[0].legend(fontsize=8)
+    first.set_ylabel(AXIS_LABELS["top1"])
+    first.locator_params(axis="x", integer=True)  # epochs
+    if len(rows) <= 6:
+        first.legend(fontsize=8)
     else:  # they would cover the curves
         fig.set_figwidth(fig.get_figwidth() + 3)
-        fig.legend(*np.atleast_1d(axes)[0].get_legend_handles_labels(), fontsize=8, loc="outside right upper")
+        fig.legend(*first.get_legend_handles_labels(), fontsize=8, loc="outside right upper")
     return fig
 
 # %% ../../nbs/analysis/figures.ipynb #3f0c1ad7
@@ -179,24 +201,51 @@ def draw_race(
     return fig
 
 # %% ../../nbs/analysis/figures.ipynb #5207b6fe
+MAX_NAMED_CLASSES = 60
+
+
+def name_classes(axis: Axis, names: Sequence[str], **text: Any) -> str:  # sentences for the caption
+    "Label an axis with the classes; of very many, at regular intervals."
+    places = range(0, len(names), math.ceil(len(names) / MAX_NAMED_CLASSES))
+    labels, options = drawn(names)
+    axis.set_ticks(places, [shortened(labels[k], 24) for k in places], **text | options)
+    return "".join(f" {labels[k].capitalize()} is {plain(names[k])}." for k in places if labels[k] != names[k])
+
+
+def write_percentages(ax: Axes, percent: np.ndarray, fontsize: float) -> None:
+    "Write the values of a heat map from 0 to 100 into its cells."
+    for y, x in np.argwhere(np.isfinite(percent)):
+        colour = "white" if percent[y, x] > 55 else "black"
+        ax.text(
+            x, y, f"{percent[y, x]:.0f}", ha="center", va="center", fontsize=fontsize, color=colour, in_layout=False
+        )
+
+
+def draw_confusion_matrix(
+    percent: np.ndarray,  # [true class][predicted class], in percent of the true class
+    names: Sequence[str],
+) -> tuple[Figure, str]:  # and what the caption must say of names that cannot be drawn
+    "A heat map with the values from 1 % upward."
+    size, fontsize = min(2.2 + 0.2 * len(names), 5.8), 8 if len(names) <= 15 else 7 if len(names) <= 30 else 5
+    fig, ax = plt.subplots(figsize=(size + 0.8, size), layout="constrained")
+    picture = ax.imshow(percent, cmap="Blues", vmin=0, vmax=100)
+    if len(names) <= 30:
+        write_percentages(ax, np.where(percent >= 1, percent, np.nan), fontsize - 1)
+    ax.set(xlabel="predicted class", ylabel="true class")
+    name_classes(ax.xaxis, names, rotation=45, ha="right", rotation_mode="anchor", fontsize=fontsize)
+    fig.colorbar(picture, label="% of the true class", shrink=0.8)
+    return fig, name_classes(ax.yaxis, names, fontsize=fontsize)
+
+# %% ../../nbs/analysis/figures.ipynb #bc4d4c93
 def draw_confusion(
     run: Run,  # finished
-    most: int = 12,  # classes to show: those with most mistakes
-) -> tuple[Figure, str]:  # and what the caption must say of names that cannot be drawn
+    most: int = 200,  # classes to show: those with most mistakes
+) -> tuple[Figure, str]:  # and what the caption must say of classes that are left out or cannot be named
     "Validation images by true and by predicted class, in percent of the true one."
     counts = np.asarray(run.record["confusion"], dtype=float)
     wrong = counts - np.diag(np.diag(counts))
     shown = np.sort(np.argsort(-(wrong.sum(0) + wrong.sum(1)), kind="stable")[:most])
-    share = 100 * counts / counts.sum(1, keepdims=True).clip(1)
-    names = [run.record["data"]["classes"][k] for k in shown]
-    labels, options = drawn(names)
-    more = "".join(f" {label.capitalize()} is {plain(name)}." for label, name in zip(labels, names) if label != name)
-    labels = [shortened(label, 24) for label in labels]
-    size = 2.2 + 0.42 * len(shown)
-    fig, ax = plt.subplots(figsize=(size + 0.8, size), layout="constrained")
-    picture = ax.imshow(share[np.ix_(shown, shown)], cmap="cividis", vmin=0, vmax=100)
-    ax.set(xlabel="predicted class", ylabel="true class")
-    ax.set_xticks(range(len(shown)), labels, rotation=90, fontsize=8, **options)
-    ax.set_yticks(range(len(shown)), labels, fontsize=8, **options)
-    fig.colorbar(picture, label="% of the true class")
-    return fig, more
+    percent = 100 * counts / counts.sum(1, keepdims=True).clip(1)
+    fig, more = draw_confusion_matrix(percent[np.ix_(shown, shown)], [run.record["data"]["classes"][k] for k in shown])
+    part = f" Shown are the {len(shown)} of {len(counts)} classes with the most errors." * (len(shown) < len(counts))
+    return fig, part + more

@@ -28,13 +28,13 @@ def _settings(folder: Path) -> dict[str, Any]:
         cfg = Config.model_validate(record["config"]) if record else read_config(folder / "config.toml")
     except (UserError, OSError, KeyError, TypeError, ValueError):
         return {}
-    named = re.search(r"-[wv](\d+)-s\d+-[0-9a-f]{8}(?:-(.+))?$", folder.name)
+    named = re.search(r"-[wv](\d+)-s\d+-[0-9a-f]{8}(?:-on-.+|-(.+))?$", folder.name)
     workers, network = (int(named[1]), named[2]) if named else (record.get("world_size"), record.get("network"))
     launch = {"workers": cfg.train.simulate or workers, "network": network, "simulate": bool(cfg.train.simulate)}
     edits = record.get("edits") or stored_edits(folder) or {}
     names = ", ".join([name.split(".", 2)[2] for name in edits][:2])
     code = f"{edit_tag(edits)} ({names}{', ...' * (len(edits) > 2)})" if edits else "as shipped"
-    return cfg.public["train"] | cfg.public["data"] | launch | {"code": code}
+    return cfg.public["train"] | cfg.public["data"] | launch | {"code": code, "gpu": record.get("gpu")}
 
 # %% ../../nbs/analysis/legends.ipynb #b84e5037
 def _keys_to_show(runs: list[dict[str, Any]]) -> list[str]:

@@ -6,6 +6,8 @@
 __all__ = ['draw_astray']
 
 # %% ../../nbs/analysis/mistakes.ipynb #08d91936
+import os
+from contextlib import suppress
 from pathlib import Path
 
 import numpy as np
@@ -14,19 +16,29 @@ from matplotlib.figure import Figure
 from .number_format import plain
 from .runs import Run, method_names
 from ..core import UserError
+from ..data.dataset import RoadData
 from ..data.pipeline import read_dataset
 from ..inference.mistakes import Mistake, mistakes_sheet, names_not_drawn
 from ..methods import in_words
 
 # %% ../../nbs/analysis/mistakes.ipynb #74c9a163
+def images_of(run: Run, runs: Path) -> RoadData | None:
+    "The dataset that a run was trained on, if it is still in its place and unchanged."
+    for start in (runs.absolute().parent, Path(os.environ.get("PWD", "."))):  # of a relative path
+        with suppress(OSError, UserError):
+            data = read_dataset(start / run.record["config"]["data"]["root"], on_bad_image="skip")
+            if data.digest == run.setting.digest:
+                return data
+    return None
+
+# %% ../../nbs/analysis/mistakes.ipynb #8796a80d
 def _astray(run: Run, folder: Path, most: int) -> list[Mistake]:
     "Validation photographs that a run's model gets wrong; none if the images are others now."
+    if (data := images_of(run, folder.parent)) is None:
+        return []
     from rscd_nb.inference.classifier import load_classifier  # torch, which most reports need not wait for
 
-    home = folder.absolute().parents[1]  # a data folder may have been named from there
-    data, record = read_dataset(home / run.record["config"]["data"]["root"], on_bad_image="skip"), run.record
-    if data.digest != record["data"]["digest"]:
-        return []
+    record = run.record
     counts = np.array(record["confusion"])
     np.fill_diagonal(counts, 0)
     classes = counts.sum(1).argsort()[::-1][:3]
@@ -51,7 +63,7 @@ def draw_astray(
             continue
         try:
             mistakes = _astray(run, place, most)
-        except (OSError, UserError):  # the images are gone
+        except (OSError, UserError):  # the model cannot be loaded
             return None
         method = plain(method_names(runs)[in_words(run.rule)])
         caption = f"Misclassified validation images ({method}, seed {run.seed}), the most confident first."

@@ -95,6 +95,8 @@ def closing(
     folder: Path,  # for the picture
 ) -> str:  # lines
     "The lines that make the point, and the picture, which is written."
+    was_busy = any(run.record.get("disturbed") for run in runs)
+    runs = [Run(run.record | {"disturbed": False}, run.metrics) for run in runs]
     timed, speed = predicted(runs, NETWORK) if why_not else runs, rate_name(parse_rate(NETWORK) or 0)
     (fig := draw_quickstart(timed, bool(why_not))).savefig(png := io.BytesIO(), dpi=150, facecolor="white")
     plt.close(fig)
@@ -102,6 +104,8 @@ def closing(
     clock = f"Training times were measured on an emulated link of {speed}, with one seed per method."
     if why_not:
         clock = f"Training times are predicted for a link of {speed}, with one seed per method: {why_not}"
+    if was_busy:
+        clock += "\nOther programs used the CPUs, so the report omits these times; delete the runs to measure again."
     return "\n".join([*arm_lines(timed), clock, "", f"figure: {picture}"])
 
 # %% ../../nbs/analysis/quickstart.ipynb #a5918830

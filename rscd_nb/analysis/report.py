@@ -5,11 +5,9 @@
 # %% auto #0
 __all__ = ['ANALYSIS', 'NEEDED', 'show_figure', 'show_table', 'write_reports', 'to_html', 'write_readme']
 
-# %% ../../nbs/analysis/report.ipynb #14df33f4
+# %% ../../nbs/analysis/report.ipynb #9b593665
 import base64
-import html
 import io
-import json
 import os
 import re
 import tempfile
@@ -20,23 +18,25 @@ from importlib import import_module
 from multiprocessing import get_context
 from pathlib import Path
 from typing import Any
-from urllib.parse import unquote
 
 import pandas as pd
 from matplotlib.figure import Figure
-from nbformat import NotebookNode
 
+from .factors import rows_of
+from .report_folder import ReportFolder, check_records, record_files
+from .report_html import standalone_page
+from .report_markdown import Page, number_captions, to_page
+from .report_readme import check_not_filled
 from .report_text import insert_values
-from .runs import Run, load_benches, load_runs, machine_of
+from .runs import load_for_report
 from .spreadsheet import runs_csv
-from ..config import OWN, last_name
-from ..core import UserError, check_folder, read_json, write_atomic
+from ..core import UserError, check_folder, write_atomic
 from ..files import project_folder
 from ..jobs.processes import Kernel, adopt, execute_notebook, start_forkserver
 from ..released import released_names
 from ..torch_patches import main_not_imported
 
-# %% ../../nbs/analysis/report.ipynb #edf5e7ca
+# %% ../../nbs/analysis/report.ipynb #14df33f4
 def show_figure(
     fig: Figure,  # closed afterwards
     name: str,  # of the file in figures/, without ending
@@ -46,12 +46,16 @@ def show_figure(
     import matplotlib.pyplot as plt
     from IPython.display import publish_display_data
 
-    buffer = io.BytesIO()
-    fig.savefig(buffer, dpi=150, facecolor="white", metadata={"Software": None})
+    png, pdf = io.BytesIO(), io.BytesIO()
+    fig.savefig(png, dpi=150, facecolor="white", metadata={"Software": None})
+    fig.set_layout_engine("none")  # the layout takes most of the time, and is already known
+    with plt.rc_context({"pdf.fonttype": 42}):  # publishers refuse Type 3 fonts
+        fig.savefig(pdf, format="pdf", dpi=200, facecolor="white", metadata={"CreationDate": None})
     plt.close(fig)
     name = re.sub(r"[^\w.]+", "-", name)  # Markdown links have no spaces
-    data = {"image/png": base64.b64encode(buffer.getvalue()).decode(), "text/plain": caption}
-    publish_display_data(data, metadata={"figure": {"name": name, "caption": caption}})
+    figure = {"name": name, "caption": caption, "pdf": base64.b64encode(pdf.getvalue()).decode()}
+    data = {"image/png": base64.b64encode(png.getvalue()).decode(), "text/plain": caption}
+    publish_display_data(data, metadata={"figure": figure})
 
 
 def _cell(value: Any) -> Any:
@@ -74,35 +78,11 @@ ANALYSIS = project_folder() / "nbs" / "analysis"
 NEEDED = (  # modules that the notebooks and their execution import
     "ipykernel.kernelapp",
     "matplotlib.pyplot",
-    "rscd_nb.analysis.best_method",
     "rscd_nb.analysis.figures",
     "rscd_nb.analysis.mistakes",
-    "nbconvert",
+    "matplotlib.backends.backend_pdf",
     "papermill.execute",
 )
-
-
-def _to_markdown(
-    notebook: NotebookNode,  # executed
-    figures: Path,  # folder to write figures to
-) -> str:
-    "Prose and outputs without the code; figures become files."
-    from nbconvert import MarkdownExporter
-
-    notebook.cells = [cell for cell in notebook.cells if "not-in-report" not in cell.metadata.get("tags", [])]
-    for cell in notebook.cells:
-        outputs = cell.get("outputs", [])
-        cell["outputs"] = [
-            output for output in outputs if output.get("name") != "stderr"
-        ]  # warnings are the terminal's
-        for output in cell["outputs"]:
-            if figure := output.get("metadata", {}).get("figure"):
-                name, caption = figure["name"], figure["caption"]
-                write_atomic(figures / f"{name}.png", base64.b64decode(output["data"]["image/png"]))
-                output["data"] = {"text/markdown": f"![{caption}](figures/{name}.png)\n\n*{caption}*"}
-    text = MarkdownExporter(exclude_input=True).from_notebook_node(notebook)[0]
-    lines = [line.rstrip() for line in text.splitlines()]
-    return "\n".join(line for i, line in enumerate(lines) if line or (i and lines[i - 1])).strip() + "\n"
 
 
 def _claim(error: Any) -> str:  # a PapermillExecutionError
@@ -114,10 +94,9 @@ def _claim(error: Any) -> str:  # a PapermillExecutionError
 def _execute(
     environment: dict[str, str],
     notebook: Path,
-    parameters: dict[str, str],
-    figures: Path,  # folder to write figures to
-) -> str:  # raises UserError
-    "A notebook's Markdown. Called in a process that was forked for it; the kernel is forked in turn."
+    parameters: dict[str, Any],
+) -> Page:  # raises UserError
+    "A notebook's page. Called in a process that was forked for it; the kernel is forked in turn."
     import nbformat
     from papermill.exceptions import PapermillExecutionError
 
@@ -130,19 +109,19 @@ def _execute(
         except PapermillExecutionError as e:
             if e.ename == "AssertionError":
                 raise UserError(f"{notebook.name} claims what the records do not say: {_claim(e)}.") from None
-            where = ", ".join(parameters.values())
+            where = next(iter(parameters.values()))
             raise UserError(f"{notebook.name} cannot be written from {where}: {e.ename}: {e.evalue}") from None
         page = nbformat.read(executed, as_version=4)
     try:
         insert_values(page)
     except UserError as e:
         raise UserError(f"{notebook.name}: {e}") from None
-    return _to_markdown(page, figures)
+    return to_page(page, notebook.stem.removeprefix("runs_"), notebook.parent)
 
 
 def _execute_all(
-    notebooks: Sequence[tuple[Path, dict[str, str], Path]],  # each with parameters, and the folder for its figures
-) -> list[str]:  # their Markdown; raises UserError
+    notebooks: Sequence[tuple[Path, dict[str, Any]]],  # each with its parameters
+) -> list[Page]:  # raises UserError
     "Execute notebooks side by side."
     from tqdm import tqdm
 
@@ -155,51 +134,9 @@ def _execute_all(
         return list(tqdm(pages, "writing pages", len(notebooks), unit="page"))
 
 # %% ../../nbs/analysis/report.ipynb #c464a05d
-def _without_names(run: Run, machines: list[str]) -> dict:
-    "A run's record for others to read."
-    record = {key: value for key, value in run.record.items() if key != "host"}
-    data, train = (record["config"][half] for half in ("data", "train"))
-    own = {key: last_name(train[key]) for key in (*OWN, "weights") if train.get(key)}
-    config = {"data": data | {"root": record["data"]["name"], "preload": None}, "train": train | own}
-    return record | {"machine": f"machine {machines.index(machine_of(run)) + 1}", "config": record["config"] | config}
-
-
-def _keep_records(runs: list[Run], benches: list[Path], folder: Path) -> None:
-    "Write the small part of each run that its report was made from, and of the benches."
-    for path in benches:
-        record = {key: value for key, value in read_json(path).items() if key != "host"}
-        write_atomic(folder / "bench" / path.name, json.dumps(record) + "\n")
-    machines = sorted({machine_of(run) for run in runs})
-    for run in runs:
-        lines = [{key: value for key, value in line.items() if key != "confusion"} for line in run.scores]
-        place = folder / run.record["run"]
-        write_atomic(place / "metrics.jsonl", "".join(json.dumps(line) + "\n" for line in lines))
-        write_atomic(place / "record.json", json.dumps(_without_names(run, machines)) + "\n")
-    kept = {folder / run.record["run"] / "record.json" for run in runs}
-    for old in set(folder.glob("*/record.json")) - kept:  # last: the folder always holds whole records, of all runs
-        names = {path.name for path in old.parent.iterdir()}
-        if names <= {"record.json", "metrics.jsonl"}:  # a kept record, not somebody's run
-            for name in names:
-                (old.parent / name).unlink()
-            old.parent.rmdir()
-
-# %% ../../nbs/analysis/report.ipynb #2863cf32
-def _check_records(runs: Path, found: list[Run], out: Path) -> None:  # raises UserError
-    "Refuse to replace the records of other runs."
-    kept = {path.parent.name for path in (out / "records").glob("*/record.json")}
-    others = kept - {run.record["run"] for run in found}
-    if others and runs not in (out / "records", *out.parents):  # a report in the folder of its runs follows them
-        lost = f"keeps the record of {min(others)}, which is not in {runs}, and would lose it"
-        raise UserError(f"{out / 'records'} {lost}: write the report to another folder.")
-
-
-def _write_figures(new: Path, figures: Path) -> None:
-    "Replace the pictures of an earlier report."
-    for picture in new.iterdir():
-        write_atomic(figures / picture.name, picture.read_bytes())
-    for old in figures.glob("*.png"):
-        if not (new / old.name).exists():  # of runs that are no longer there
-            old.unlink(missing_ok=True)
+def is_study(runs: Path) -> bool:
+    "Whether a folder holds the records of the project's own study."
+    return (runs / "published.csv").is_file()
 
 
 def _from_reports(text: str) -> str:
@@ -209,91 +146,57 @@ def _from_reports(text: str) -> str:
     return text.replace("](../../reports/", "](").replace("](../../", "](../")
 
 
+def _study_pages(runs: Path) -> list[Page]:
+    return _execute_all(
+        [(ANALYSIS / f"{page}.ipynb", {"runs": str(runs)}) for page in ("results", "method", "appendix")]
+    )
+
+
+def _own_pages(runs: Path, folder: ReportFolder) -> list[Page]:
+    parameters = {"runs": str(runs), "formats": ["png", "pdf"]}
+    pages = _execute_all([(ANALYSIS / f"runs_{page}.ipynb", parameters) for page in ("method", "results")])
+    number_captions(pages)
+    for page in pages:
+        folder.avoid_foreign_files(page)
+    return pages
+
+# %% ../../nbs/analysis/report.ipynb #2863cf32
 def write_reports(
     runs: str | Path,  # folder with run folders
-    out: str | Path,  # gets results.md, method.md, report.html, runs.csv, figures/ and records/
+    out: str | Path,  # gets method.md, results.md, report.html, runs.csv, figures/ and records/
     of_study: bool = False,  # whether the pages are the project's own, for the records of its study
 ) -> None:  # raises UserError
-    "Write Results and Method from finished runs, and both as one page of HTML."
+    "Write Method and Results from finished runs, and both as one page of HTML."
     runs, out = Path(runs).resolve(), Path(out).resolve()
-    found = load_runs(runs)
-    _check_records(runs, found, out)
-    check_folder(out)
-    pages = ("results", "method", "appendix") if of_study else ("results", "method")
-    with tempfile.TemporaryDirectory(dir=out) as new:
-        notebooks = [ANALYSIS / f"{'' if of_study else 'runs_'}{page}.ipynb" for page in pages]
-        texts = _execute_all([(notebook, {"runs": str(runs)}, Path(new)) for notebook in notebooks])
-        _write_figures(Path(new), out / "figures")
-    texts = [_from_reports(text) for text in texts]
-    for page, text in zip(pages, texts, strict=True):
-        write_atomic(out / f"{page}.md", text)
-    write_atomic(out / "report.html", to_html("\n".join(texts), out))
-    write_atomic(out / "runs.csv", runs_csv(found))
-    if runs != (out / "records").resolve():
-        _keep_records(found, [runs / "bench" / f"{name}.json" for name in load_benches(runs)], out / "records")
+    found, _ = load_for_report(runs)
+    check_records(runs, found, out)
+    folder = ReportFolder(check_folder(out))
+    pages = _study_pages(runs) if of_study else _own_pages(runs, folder)
+    figures = {f"figures/{name}": content for page in pages for name, content in page.files.items()}
+    if runs == (out / "records").resolve():  # they are the source
+        folder.earlier = {name: digest for name, digest in folder.earlier.items() if name.startswith("figures/")}
+        folder.replace(figures)
+    else:
+        folder.replace(figures | record_files(found, runs))
+    texts = {page.name: _from_reports(page.text) for page in pages}
+    for name, text in texts.items():
+        write_atomic(out / f"{name}.md", text)
+    whole = re.sub(
+        r"\]\((method|results|appendix)\.md(#[^)]*)?\)",
+        lambda to: f"]({to[2] or '#' + to[1]})",
+        "\n".join(texts.values()),
+    )
+    write_atomic(out / "report.html", standalone_page(whole, out, "" if of_study else "Method and Results"))
+    labels = {} if of_study else {run.record["run"]: row.label for row in rows_of(found) for run in row.runs}
+    write_atomic(out / "runs.csv", runs_csv(found, labels))
 
-# %% ../../nbs/analysis/report.ipynb #1591cf16
-_STYLE = """
-body { max-width: 56rem; margin: 2rem auto; padding: 0 1rem; color: #1b1b1b; background: #fff; }
-body { font: 16px/1.55 system-ui, sans-serif; }
-h1, h2, h3 { line-height: 1.25; margin-top: 2.2rem; }
-img { max-width: 100%; background: #fff; } em { color: #555; } code { font-size: 0.9em; } summary { cursor: pointer; }
-table { border-collapse: collapse; display: block; overflow-x: auto; font-size: 0.9rem; }
-th, td { padding: 0.25rem 0.6rem; border-bottom: 1px solid #ccc; vertical-align: top; } th { text-align: left; }
-math[display="block"] { display: block math; overflow: auto hidden; padding: 0.4rem 0; }
-@media (prefers-color-scheme: dark) {
-  body { color: #e6e6e6; background: #161616; } em { color: #aaa; } th, td { border-color: #444; } a { color: #8ab4f8; }
-}
-"""
-_ALLOWED = re.compile(r"<(?!/?(?:details|summary)>)")  # the tags that reports have; the beginning of any other
-
-
-def _anchor(title: str) -> str:
-    "A heading's name for links within the page, as GitHub makes it."
-    plain = html.unescape(re.sub(r"</?\w+[^>]*>", "", title))
-    return re.sub(r"\s", "-", re.sub(r"[^\w\s-]", "", plain).strip().lower())
-
-
+# %% ../../nbs/analysis/report.ipynb #5a93b792
 def to_html(
     text: str,  # Markdown, with $formulas$
     folder: Path,  # that its pictures' paths start from
 ) -> str:  # a whole page
     "Markdown as a page that stands alone."
-    import mistune
-    from latex2mathml.converter import convert
-
-    class Alone(mistune.HTMLRenderer):
-        def heading(self, text: str, level: int, **attributes: Any) -> str:
-            return f'<h{level} id="{_anchor(text)}">{text}</h{level}>\n'
-
-        def table_cell(self, text: str, align: str | None = None, head: bool = False) -> str:
-            tag = "th" if head else "td"
-            return f"<{tag}>{text.replace(' ± ', '&nbsp;±&nbsp;')}</{tag}>\n"  # a row may be broken, an interval not
-
-        def inline_html(self, html: str) -> str:
-            return _ALLOWED.sub("&lt;", html)  # names in records are somebody's
-
-        block_html = inline_html
-
-        def image(self, text: str, url: str, title: str | None = None) -> str:
-            picture = (folder / unquote(url)).resolve()
-            if picture.parent != (folder / "figures").resolve():
-                return html.escape(text)
-            data = base64.b64encode(picture.read_bytes()).decode()
-            return f'<img alt="{html.escape(text)}" src="data:image/png;base64,{data}">'
-
-    renderer = Alone(escape=False)
-    markdown = mistune.create_markdown(renderer=renderer, plugins=["table", "math"])
-    renderer.register(
-        "table_cell", lambda _, *cell, **more: Alone.table_cell(renderer, *cell, **more)
-    )  # not the plugin's
-    renderer.register("inline_math", lambda _, formula: convert(formula))
-    renderer.register("block_math", lambda _, formula: convert(formula, display="block") + "\n")
-    heading = re.search(r"^# (.*)", text, re.MULTILINE)
-    title = html.escape(heading[1] if heading else "")
-    meta = '<meta charset="utf-8"><meta name="viewport" content="width=device-width">'
-    head = f"<head>{meta}<title>{title}</title><style>{_STYLE}</style></head>"
-    return f'<!doctype html>\n<html lang="en">{head}\n<body>\n{markdown(text)}</body></html>\n'
+    return standalone_page(text, folder)
 
 # %% ../../nbs/analysis/report.ipynb #004fba99
 def write_readme(
@@ -302,7 +205,11 @@ def write_readme(
 ) -> None:  # raises UserError
     "The index notebook as a page."
     reports, readme = Path(reports).resolve(), Path(readme).resolve()
-    (page,) = _execute_all([(ANALYSIS.parent / "index.ipynb", {"reports": str(reports)}, reports / "figures")])
+    check_not_filled(readme)
+    (index,) = _execute_all([(ANALYSIS.parent / "index.ipynb", {"reports": str(reports)})])
+    for name, content in index.files.items():
+        write_atomic(reports / "figures" / name, content)
+    page = index.text
     here = os.path.relpath(reports, readme.parent)
     moved = {
         "](../": "](",

@@ -14,13 +14,11 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.ticker import LogLocator
 
-from .number_format import counted, plain, points, with_margin
+from .number_format import points, with_margin
 from .runs import Run, Setting
 from .statistics import interval, time_to_target
 from ..benchmarks.cost import Link, Machines, resnet50_step_seconds
 from ..benchmarks.netbench import network_table
-from ..data.rscd import CLASSES
-from ..files import project_folder
 from ..methods import line_styles
 
 # %% ../../nbs/analysis/road_surfaces.ipynb #7d53cb4a
@@ -163,42 +161,6 @@ def paired_table(
             rows[str(label)][name] = f"{top1} %" if label == ALLREDUCE else gain
     return pd.DataFrame(rows.values())
 
-# %% ../../nbs/analysis/road_surfaces.ipynb #a5f215aa
-def _gain_table(scores: pd.DataFrame, runs: list[Run]) -> pd.DataFrame:
-    "Each method's paired difference from All-Reduce by condition, and its median step time."
-    rows = []
-    for label in dict.fromkeys(map(_label, runs)):
-        row = {"method": label}
-        for name, some in _by_condition(scores).items():
-            gains = some[some["label"] == label]["gain"].dropna()
-            is_compared = len(gains) and label != ALLREDUCE
-            row[name] = f"{points(*interval(gains))} ({counted(len(gains), 'seed')})" if is_compared else "-"
-        timed = [run.record for run in runs if _label(run) == label and not run.untimed]
-        seconds = pd.Series([record["times"]["train_seconds"] / record["steps"] for record in timed])
-        rows.append(row | {"step time (ms)": f"{1000 * seconds.median():.0f}" if timed else "-"})
-    return pd.DataFrame(rows)
-
-
-def resnet50_section(
-    runs: list[Run],  # of any settings
-) -> str:  # Markdown; empty unless All-Reduce and another method trained ResNet-50
-    "The study's comparison of ResNet-50, beside the published figures if the data set is RSCD."
-    if not (chosen := study_runs(runs, "resnet50")):
-        return ""
-    setting, scores = chosen[0].setting, final_scores(runs, "resnet50")
-    is_rscd = {*setting.classes} == {*CLASSES} and setting.recipe is None
-    published = pd.read_csv(project_folder() / "reports/records/published.csv") if is_rscd else None
-    parts = (
-        f"## ResNet-50 on {'road surfaces' if is_rscd else plain(setting.data)}",
-        f"Accuracy in percent after {setting.length} on {setting.images[0]:,} images of {plain(setting.data)}, "
-        f"with {counted(setting.workers, 'worker')}. Each method has the settings that it was run with most often, "
-        "or the most accurate of those.",
-        accuracy_table(scores, published).to_markdown(index=False, disable_numparse=True),
-        "Difference from All-Reduce in points of top-1 accuracy, paired by seed, and median step time:",
-        _gain_table(scores, chosen).to_markdown(index=False, disable_numparse=True),
-    )
-    return "\n\n".join(parts)
-
 # %% ../../nbs/analysis/road_surfaces.ipynb #43893e16
 A40_SECONDS = 0.060  # compute time of ResNet-50 for 64 images of 176 pixels
 
@@ -305,23 +267,6 @@ def mean_time_text(
     mean = times["seconds"].mean()
     return "≥ " * (not times["reached"].all()) + (f"{mean:.1f}" if mean < 100 else f"{mean:,.0f}")
 
-# %% ../../nbs/analysis/road_surfaces.ipynb #0c77e0d9
-def ratio_interval(
-    ratios: pd.Series,  # one per seed
-) -> tuple[float, float, float]:
-    "Geometric mean, and the ends of its 95 % confidence interval."
-    mean, margin = interval(ratios.map(math.log))
-    return math.exp(mean), math.exp(mean - margin), math.exp(mean + margin)
-
-
-def ratio_text(
-    ratios: pd.Series,  # one per seed
-) -> str:
-    "The `ratio_interval` as the pages print it."
-    mean, low, high = ratio_interval(ratios)
-    digits = 2 if mean < 10 else 0
-    return f"{mean:.{digits}f} ({low:.{digits}f}–{high:.{digits}f})"
-
 # %% ../../nbs/analysis/road_surfaces.ipynb #be1d26de
 _STYLES: dict[str, dict] = line_styles([ALLREDUCE, HIERARCHICAL, DECENT, MACHINES, DILOCO]) | {
     STREAM: {"color": "black"},
@@ -367,25 +312,4 @@ def draw_time_to_accuracy(
     for ax in (left, right):
         ax.grid(alpha=0.3)
     fig.legend(*left.get_legend_handles_labels(), loc="outside lower center", ncols=4, frameon=False, fontsize=9)
-    return fig
-
-# %% ../../nbs/analysis/road_surfaces.ipynb #5fea6e12
-def draw_skew(
-    scores: pd.DataFrame,  # by `final_scores`
-) -> Figure:
-    "Top-1 accuracy against label skew, without and with the remedies: mean and range of the seeds."
-    fig, axes = plt.subplots(1, 2, figsize=(8.4, 3.7), sharey=True, layout="constrained")
-    alphas = sorted(scores["alpha"].unique(), reverse=True)
-    styles = line_styles([label for label in LABELS if label in {*scores["label"]}])
-    for ax, remedies in zip(axes, (False, True), strict=True):
-        for label, style in styles.items():
-            mine = scores[(scores["label"] == label) & (scores["remedies"] == remedies)]
-            top1 = mine.groupby(mine["alpha"].map(alphas.index))["top1"].agg(["min", "mean", "max"])
-            ax.fill_between(top1.index, top1["min"], top1["max"], color=style["color"], alpha=0.12, lw=0)
-            ax.plot(top1["mean"], marker="o", ms=4, label=label, **style)
-        ax.set_xticks(range(len(alphas)), [f"{alpha:g}".replace("inf", "∞ (IID)") for alpha in alphas])
-        ax.set(title="FixBN and logit adjustment" if remedies else "baseline", xlabel="Dirichlet concentration α")
-        ax.grid(alpha=0.3)
-    axes[0].set_ylabel("top-1 accuracy (%)")
-    axes[0].legend(fontsize=9, loc="lower left")
     return fig

@@ -8,7 +8,9 @@ __all__ = ['Setting', 'Run', 'read_run', 'load_runs', 'load_benches', 'settings'
 
 # %% ../../nbs/analysis/runs.ipynb #740f112c
 import functools
-from collections.abc import Collection
+import json
+from collections.abc import Callable, Collection
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
 from pathlib import Path
@@ -46,6 +48,7 @@ class Setting(NamedTuple):
     max_steps: int | None
     network: str | None  # an emulated one's speed
     simulated: bool  # workers of one process
+    gpu: str = ""  # its name, for real workers
 
     @property
     def epochs_trained(self) -> float:
@@ -92,7 +95,15 @@ class Run:
             max_steps=train["max_steps"],
             network=record.get("network"),
             simulated=simulated,
+            gpu="" if simulated or record["device"] == "cpu" else self.hardware,
         )
+
+    @property
+    def hardware(self) -> str:
+        "The name of the GPU or CPU that trained it."
+        record = self.record
+        is_cpu = record["device"] == "cpu"
+        return record.get("hardware") or record.get("processor" if is_cpu else "gpu") or ("CPU" if is_cpu else "GPU")
 
     @property
     def seed(self) -> int:
@@ -174,10 +185,25 @@ def read_run(
     run_dir: str | Path,  # of a finished run
 ) -> Run:  # raises UserError for one that is damaged
     "Read a finished run's folder."
-    run_dir = Path(run_dir)
+    return _read_run(Path(run_dir), read_metrics)
+
+
+def _read_scores(run_dir: Path) -> list[dict]:
+    "The validations among a run's metrics. The other lines, a hundred times as many in a long run, are not parsed."
+    scores, path = [], run_dir / "metrics.jsonl"
+    for text in path.read_bytes().splitlines() if path.is_file() else []:
+        if b'"top1"' in text:
+            with suppress(ValueError, KeyError, TypeError):  # a damaged line
+                line = json.loads(text)
+                if line["kind"] == "epoch" and min(line["step"], line["epoch"], line["top1"]) >= 0:
+                    scores.append({key: value for key, value in line.items() if key != "confusion"})
+    return scores
+
+
+def _read_run(run_dir: Path, read_lines: Callable[[Path], list[dict]]) -> Run:
     place, mend = run_dir / "record.json", "restore it or remove the run's folder"
     try:
-        run = Run(read_json(place, how_to_mend(run_dir)), read_metrics(run_dir))
+        run = Run(read_json(place, how_to_mend(run_dir)), read_lines(run_dir))
         _check(run)
     except OSError as e:
         raise UserError(f"{place} cannot be read ({e.strerror}); {mend}.") from None
@@ -218,20 +244,16 @@ def _warn_of_unlike_images(runs: list[Run]) -> None:
             logger.warning(f"{named} used different images under the name {name}, so they are not compared")
 
 
-def load_runs(
-    folder: str | Path,  # holds run folders, packed files (`records`) or both
-) -> list[Run]:  # finished ones, by name; raises UserError if there is none
-    "Read the finished runs below a folder. A damaged one is named in a warning and left out."
-    folder = Path(folder)
+def _load(folder: Path, read_lines: Callable[[Path], list[dict]]) -> tuple[list[Run], list[str]]:
     packed, damaged = read_packed(folder)
     places: list[tuple[str, Path | PackedRun]] = [(run.run, run) for run in packed]
     places = [(path.parent.name, path.parent) for path in folder.glob("*/record.json")] + places
     found: dict[str, tuple[Run, str]] = {}  # by a run's own name, with its folder's
     for name, place in sorted(places, key=lambda pair: pair[0]):  # a folder before a line of the same name
         try:
-            run = read_run(place) if isinstance(place, Path) else _unpacked(place)
+            run = _read_run(place, read_lines) if isinstance(place, Path) else _unpacked(place)
             first, other = found.setdefault(run.record["run"], (run, name))
-            if first is not run and (isinstance(place, Path) or first != run):
+            if first is not run and (isinstance(place, Path) or first.record != run.record):
                 where = place if isinstance(place, Path) else place.place
                 raise UserError(f"{where} is a copy of {other}; remove one of them.")
         except UserError as e:
@@ -243,10 +265,15 @@ def load_runs(
         raise UserError(f"{why}; train one with: rscd train, or name another folder with --runs.")
     runs = [run for run, _ in found.values()]
     _warn_of_unlike_images(runs)
-    beside = {
-        id(run) for run in sharing_a_machine(runs) if run.setting.device == "cpu"
-    }  # GPUs have a note of their own
-    return [replace(run, beside=True) if id(run) in beside else run for run in runs]
+    beside = {id(run) for run in sharing_a_machine(runs) if run.setting.device == "cpu"}  # GPUs: see `shares_gpu`
+    return [replace(run, beside=True) if id(run) in beside else run for run in runs], damaged
+
+
+def load_runs(
+    folder: str | Path,  # holds run folders, packed files (`records`) or both
+) -> list[Run]:  # finished ones, by name; raises UserError if there is none
+    "Read the finished runs below a folder. A damaged one is named in a warning and left out."
+    return _load(Path(folder), read_metrics)[0]
 
 
 def load_benches(
@@ -263,6 +290,13 @@ def load_benches(
         except UserError as e:
             logger.warning(f"a damaged benchmark record is left out: {e}")
     return found
+
+# %% ../../nbs/analysis/runs.ipynb #526066a9
+def load_for_report(
+    folder: str | Path,  # as for `load_runs`
+) -> tuple[list[Run], list[str]]:  # raises UserError if there is no finished run
+    "The finished runs without their per-step metrics, and a sentence for each damaged run."
+    return _load(Path(folder), _read_scores)
 
 # %% ../../nbs/analysis/runs.ipynb #9f2b474a
 def settings(
@@ -291,8 +325,10 @@ def machine_of(
 
 def _span(run: Run) -> tuple[float, float]:  # seconds since 1970
     "Begin and end of a run's last attempt; the same without a time."
+    if not run.record.get("started"):
+        return 0, 0
     began = datetime.fromisoformat(run.record["started"]).timestamp()
-    return began, began + (run.record["times"]["total_seconds"] or 0)
+    return began, began + (run.record["times"].get("total_seconds") or 0)
 
 
 def sharing_a_machine(

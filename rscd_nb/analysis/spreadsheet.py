@@ -6,6 +6,8 @@
 __all__ = ['runs_table']
 
 # %% ../../nbs/analysis/spreadsheet.ipynb #9a0176eb
+import math
+
 import pandas as pd
 
 from .runs import Run
@@ -40,13 +42,13 @@ def runs_table(
                 "learning rate": rule["lr"],
                 "seed": run.seed,
                 "top-1 (%)": round(record["final"]["top1"], 2),
-                "top-5 (%)": round(record["final"]["top5"], 2),
+                "top-5 (%)": round(record["final"].get("top5", math.nan), 2),
                 "steps": record["steps"],
                 "training (s)": "" if run.untimed else round(record["times"]["train_seconds"], 1),
                 "device": record["device"],
-                "loader": record["loader"],
-                "torch": record["versions"]["torch"],
-                "commit": (record["git_commit"] or "")[:8] + "+" * (record["git_clean"] is False),
+                "loader": record.get("loader"),
+                "torch": (record.get("versions") or {}).get("torch"),
+                "commit": (record.get("git_commit") or "")[:8] + "+" * (record.get("git_clean") is False),
             }
         )
     table = pd.DataFrame(rows)
@@ -55,7 +57,10 @@ def runs_table(
 # %% ../../nbs/analysis/spreadsheet.ipynb #c372ea8b
 def runs_csv(
     runs: list[Run],  # of any settings; at least one
+    labels: dict[str, str] | None = None,  # by run, its row in the report's table
 ) -> str:
     "The text of runs.csv."
     table = runs_table(runs)
+    if labels:
+        table.insert(1, "row", table["run"].map({_as_text(run): _as_text(label) for run, label in labels.items()}))
     return table.assign(method=table["method"].map(label_of), key=table["method"]).to_csv(index=False)

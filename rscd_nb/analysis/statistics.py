@@ -38,6 +38,23 @@ def interval(
     half = stdtrit(len(x) - 1, 0.975) * x.std(ddof=1) / np.sqrt(len(x)) if len(x) >= FEWEST else math.nan
     return float(x.mean()), float(half)
 
+# %% ../../nbs/analysis/statistics.ipynb #51517071
+def ratio_interval(
+    ratios: Iterable[float],  # one per seed
+) -> tuple[float, float, float]:
+    "Geometric mean, and the ends of its 95 % confidence interval."
+    mean, margin = interval([math.log(ratio) for ratio in ratios])
+    return math.exp(mean), math.exp(mean - margin), math.exp(mean + margin)
+
+
+def ratio_text(
+    ratios: Iterable[float],  # one per seed
+) -> str:
+    "The `ratio_interval` as the pages print it."
+    mean, low, high = ratio_interval(ratios)
+    digits = 2 if mean < 10 else 0
+    return f"{mean:.{digits}f}" + ("" if math.isnan(low) else f" ({low:.{digits}f}–{high:.{digits}f})")
+
 # %% ../../nbs/analysis/statistics.ipynb #797d0982
 def rates_run_with(
     top1: Mapping[float, Mapping[Seed, float]],  # learning rate -> seed -> top-1 at the end, percent
