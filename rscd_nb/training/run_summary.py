@@ -133,7 +133,7 @@ def make_record(
         "device": parallel.world.device.type,
         "shares_gpu": parallel.world.shares_gpu,  # with other workers: times mean nothing
         "network": os.environ.get("RSCD_NETWORK"),  # the speed of an emulated one
-        "loader": loader_class(cfg.data.loader).__name__,
+        "loader": loader_class(cfg.data.loader, parallel.world.device).__name__,
         "parameters": sum(p.numel() for p in parallel.parameters),  # those that are trained, and so sent
         "seeds": {"train": cfg.train.seed, "partition": cfg.data.partition_seed},
         "steps": parallel.steps,
