@@ -18,6 +18,7 @@ from loguru import logger
 
 from ..algorithms.strategy import Parallel
 from ..core import UserError, read_jsonl, write_atomic, writing
+from ..distributed.buffer_broadcast import averaged_keys
 from ..distributed.process_group import World, gather, note_progress, raise_on_all_ranks
 from ..distributed.transport import count_workers, whereabouts
 from .checkpoint import checkpoints_in, read_state, restore, topology_groups
@@ -134,7 +135,7 @@ def _files(folder: Path, world: World) -> list[Path]:
 # %% ../../nbs/training/rejoin.ipynb #2b77c219
 def _from_others(folder: Path, parallel: Parallel, step: int) -> dict | None:
     "Go on from what is left of a checkpoint; the loop's progress, or None if nothing can be read."
-    world, drifts = parallel.world, parallel.replicas_differ
+    world, averaged = parallel.world, averaged_keys(parallel.model) if parallel.replicas_differ else set()
     first, total, told = None, {}, []
     for path in _files(folder, world):
         state, why = read_state(path, parallel, step)
@@ -144,16 +145,16 @@ def _from_others(folder: Path, parallel: Parallel, step: int) -> dict | None:
         first, progress = first or state, state["progress"]
         images = (progress.get("shares") or {}).get(path.stem, 1)
         told.append((images, progress.get("loss", 0.0), progress.get("bad", [])))
-        for name, t in state["model"].items() if drifts else ():
-            if t.is_floating_point():
+        for name, t in state["model"].items():
+            if name in averaged:
                 total[name] = total.get(name, 0) + images * t
     found = gather(told)
     if not (givers := [rank for rank, of_rank in enumerate(found) if of_rank]):
         return None
     state = _sent(_without_peers(first) if first and world.rank == givers[0] else None, givers[0], world.device)
     images, losses, bad = zip(*(one for of_rank in found for one in of_rank))
-    for name, t in state["model"].items() if drifts else ():
-        if t.is_floating_point():
+    for name, t in state["model"].items():
+        if name in averaged:
             dist.all_reduce(mean := total.get(name, torch.zeros_like(t)).to(world.device))
             t.copy_(mean / sum(images))
     _take_over(parallel, state)
