@@ -30,13 +30,20 @@ CONFIGURATIONS = {  # by the method's name in published.csv
 }
 
 
-def published_for(row: Row, published: pd.DataFrame) -> pd.DataFrame:  # empty for another configuration
-    "The lines of published.csv with a row's configuration and split, beginning with that of its GPU."
+def original_method(row: Row) -> str | None:
+    "The name of the original's configuration that a row has."
     setting = row.runs[0].setting
     is_rscd = {*setting.classes} == {*CLASSES} and setting.recipe is None
-    methods = [name for name, factors in CONFIGURATIONS.items() if is_rscd and factors.items() <= row.factors.items()]
+    return next(
+        (name for name, keys in CONFIGURATIONS.items() if is_rscd and keys.items() <= row.factors.items()), None
+    )
+
+
+def published_for(row: Row, published: pd.DataFrame) -> pd.DataFrame:  # empty for another configuration
+    "The lines of published.csv with a row's configuration and split, beginning with that of its GPU."
     lines = published[
-        published["method"].isin(methods) & (published["images"].replace("even split", "IID") == setting.split)
+        (published["method"] == original_method(row))
+        & (published["images"].replace("even split", "IID") == row.factors["split"])
     ]
     gpus = lines["machines"].str.extract(r"\b(A\d+)\b")[0].fillna("")
     is_same = [bool(gpu and re.search(rf"\b{gpu}\b", row.factors["hardware"])) for gpu in gpus]
@@ -57,6 +64,8 @@ def _speedups_text(published: pd.DataFrame) -> str:
 
 def original_study_section(report: RunSet) -> Iterator[Block]:
     "A table of the rows for which the original study published figures."
+    if not any(map(original_method, report.rows)):
+        return
     published = pd.read_csv(project_folder() / "reports/records/published.csv")
     found = {row: lines for row in report.rows if len(lines := published_for(row, published))}
     if not found:
