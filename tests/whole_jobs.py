@@ -119,10 +119,10 @@ def fit(case: Case, steps: int, is_alone: bool) -> list[float]:
             super().__init__()
             self.sleeper = Sleeper(case.step / BATCH)
 
-        def training_step(self, batch: list[int], index: int) -> Tensor:
+        def training_step(self, batch: list[int], index: int) -> torch.Tensor:
             return self.sleeper(batch)
 
-        def on_train_batch_end(self, *args: Any) -> None:
+        def on_train_batch_end(self, *args: object) -> None:
             times.append(time.perf_counter())
 
         def configure_optimizers(self) -> torch.optim.Optimizer:
