@@ -9,6 +9,8 @@ from pathlib import Path
 import numpy as np
 from PIL import Image
 
+from rscd_nb.analysis.report_readme import is_filled
+
 ROOT = Path(__file__).resolve().parent.parent
 
 
@@ -34,6 +36,7 @@ with tempfile.TemporaryDirectory() as tmp:
     said = subprocess.run(command, cwd=again, env=os.environ | {"PYTHONPATH": str(ROOT)}, stdout=subprocess.PIPE, text=True, check=True).stdout
     assert "the report is in reports/results.md" in said and (again / "reports" / "report.html").is_file(), said
     names = {p.relative_to(folder) for folder in (ROOT, again) for p in (folder / "reports" / "figures").glob("*.png")}
-    changed = [str(n) for n in sorted(names | {Path("README.md"), Path("reports/method.md"), Path("reports/results.md"), Path("reports/appendix.md"), Path("reports/runs.csv")}) if differs(ROOT / n, again / n)]
+    names |= set() if is_filled(ROOT / "README.md") else {Path("README.md")}
+    changed = [str(n) for n in sorted(names | {Path("reports/method.md"), Path("reports/results.md"), Path("reports/appendix.md"), Path("reports/runs.csv")}) if differs(ROOT / n, again / n)]
 print("the reports come out as they are committed" if not changed else f"make reports would change {', '.join(changed)}")
 sys.exit(bool(changed))

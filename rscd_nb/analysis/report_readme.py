@@ -35,13 +35,17 @@ def read_readme(path: Path) -> str:  # empty if there is no such file; raises Us
     return text
 
 
+def is_filled(readme: Path) -> bool:
+    "Whether a README has a user's own Method and Results."
+    return readme.is_file() and BEGIN.encode() in readme.read_bytes()
+
+
 def check_not_filled(readme: Path) -> None:  # raises UserError
-    "Refuse to replace a README that has a user's own Method and Results."
-    if readme.is_file() and BEGIN.encode() in readme.read_bytes():
+    "Refuse to replace such a README."
+    if is_filled(readme):
         raise UserError(
             f"{readme} has the Method and Results of your own runs, which the project's README would replace; "
-            "move it away first, or update it with: rscd report --readme"
-            f" {readme.name}"
+            "rename it first if you want the project's."
         )
 
 # %% ../../nbs/analysis/report_readme.ipynb #980f816a

@@ -7,6 +7,7 @@ import unittest
 from pathlib import Path
 
 from rscd_nb.analysis.report import write_readme
+from rscd_nb.analysis.report_readme import is_filled
 from rscd_nb.core import UserError
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -40,6 +41,7 @@ class Pages(unittest.TestCase):
         self.reports, self.readme = Path(folder.name) / "reports", Path(folder.name) / "README.md"
         shutil.copytree(ROOT / "reports/records", self.reports / "records")
 
+    @unittest.skipIf(is_filled(ROOT / "README.md"), "the README has a user's own results")
     def test_changed_number_is_shown(self):
         def improve(run):
             if is_headline(run["record"]):

@@ -10,6 +10,8 @@ from pathlib import Path
 
 import quarto
 
+from rscd_nb.analysis.report_readme import is_filled
+
 ROOT = Path(__file__).resolve().parents[2]
 
 
@@ -21,6 +23,7 @@ def other_notebooks(_: str, names: list[str]) -> list[str]:
 class Readme(unittest.TestCase):
     """A copy of the repository, in which the index has been edited."""
 
+    @unittest.skipIf(is_filled(ROOT / "README.md"), "the README has a user's own results")
     def test_has_the_edit_and_the_results(self):
         if not (quarto.find() or any(map(shutil.which, quarto.CLIENTS))):
             print("skipped nbdev_readme: there is no Quarto, and no micromamba to install it")  # for .ci/test.py
