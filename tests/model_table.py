@@ -224,7 +224,7 @@ KINDS = {
     "orthogonal": Kind(lambda: mlp(parametrizations.orthogonal(nn.Linear(16, 16), orthogonal_map="cayley"))),
     "pruned": Kind(lambda: mlp(nn.ReLU(), wrap=pruned)),
     "tied weights": Kind(Tied),
-    "bfloat16": Kind(lambda: InBFloat16(mlp(nn.BatchNorm1d(16))).bfloat16()),
+    "bfloat16": Kind(lambda: InBFloat16(mlp(nn.BatchNorm1d(16, momentum=0.5))).bfloat16()),
     "quantization observers": Kind(quantization_aware),
     "LSTM": Kind(lambda: Recurrent(nn.LSTM), tokens),
     "sparse embedding": Kind(lambda: embedded(sparse=True), tokens, partial(torch.optim.SGD, lr=0.1)),

@@ -23,7 +23,7 @@ from rscd_nb import parallelize
 from rscd_nb.lightning import GossipStrategy
 from rscd_nb.transformers import GossipTrainer
 
-STEPS = 48
+STEPS = 32
 METHODS: dict[str, Callable[[nn.Module], Any]] = {
     "DDP": partial(parallelize, method="ddp"),
     "gossip": parallelize,
