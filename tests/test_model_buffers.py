@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from device_fixture import Results
+from device_fixture import Results, why_unavailable
 from torch import Tensor, nn
 
 from rscd_nb import parallelize
@@ -62,12 +62,12 @@ def train(model: Any, steps: int) -> None:
     optimizer = torch.optim.SGD(model.parameters(), 0.01)
     for _ in range(steps):
         optimizer.zero_grad()
-        model(batch(dist.get_rank())).square().sum().backward()
+        model(batch(dist.get_rank()).to(model.device)).square().sum().backward()
         optimizer.step()
 
 
-def script(method: str, folder: str, _: torch.device) -> dict[str, Any]:
-    model = parallelize(module := Sums(), **METHODS[method])
+def script(method: str, folder: str, device: torch.device) -> dict[str, Any]:
+    model = parallelize(module := Sums().to(device), **METHODS[method])
     train(model, STEPS)
     found: dict[str, Any] = {"own": values(module)}
     with model.averaged():
@@ -76,7 +76,7 @@ def script(method: str, folder: str, _: torch.device) -> dict[str, Any]:
     (final := FinalModels()).add(model)
     final.save(f"{folder}/{method}.pt")
     with torch.no_grad():
-        model.eval()(batch(0))
+        model.eval()(batch(0).to(device))
     return found | {"implicit": values(module)}
 
 
@@ -134,6 +134,13 @@ class ModelBuffers(unittest.TestCase):
                     means = {"averaged": self.MEAN, "implicit": self.MEAN, "evaluations": 0}
                     self.assertEqual(found, {"own": own, "restored": own} | means)
                 self.check_file(Path(self.folder, f"{method}.pt"))
+
+    def test_script_on_a_gpu(self) -> None:
+        if why := why_unavailable("pretend"):
+            self.skipTest(why)
+        with TemporaryDirectory() as folder:
+            results = Results("pretend", {"gossip": partial(script, "gossip", folder)})
+        self.assertEqual(results["gossip"], self.results["gossip"])
 
     def test_interrupted_script(self) -> None:
         self.assertEqual(self.results["interrupted"], [None, None])
