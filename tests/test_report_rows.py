@@ -37,7 +37,7 @@ CONDITION = {  # each is one difference from the defaults
 HARDWARE = [{"gpu": "NVIDIA A100"}, {"device": "cpu", "processor": "Xeon"}, {"network": "100mbit"}]
 HARDWARE += [{"took_part": [{"step": 0, "machines": [["a", 5], ["b", 3]]}]}]
 CODE = [{"edits": {"training.train.train_step": "0a"}}, {"own_files": {"mine.py": "0b"}}, {"loader": "DaliLoader"}]
-CODE += [{"versions": {"torch": "2.15.0"}}]
+CODE += [{"versions": {"torch": "2.15.0"}}, {"source_digest": "0c"}]
 METHOD = [
     {"strategy": "decent-dp"},
     {"strategy": "diloco", "sync_every": 16},

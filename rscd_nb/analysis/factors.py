@@ -56,13 +56,14 @@ def _nodes(run: Run) -> str:
 
 
 def _code(record: dict) -> Factors:
-    "The versions of the libraries, the loader, and a digest of the user's own files."
+    "The versions of the libraries, the loader, and digests of the user's own files and of the training code."
     versions, files = record.get("versions") or {}, record.get("own_files")
     dali = next((version for name, version in versions.items() if "dali" in name and version), None)
     loader = {"DaliLoader": "DALI", "TorchvisionLoader": "torchvision"}.get(record.get("loader"), record.get("loader"))
     digest = hashlib.sha256(json.dumps(files, sort_keys=True).encode()).hexdigest()[:6] if files else None
     libraries = {name: versions.get(name) for name in ("rscd-nb", "torch", "torchvision", "decent-dp", "python")}
-    return libraries | {"DALI": dali if loader == "DALI" else None, "loader": loader, "own files": digest}
+    code = {"own files": digest, "source": (record.get("source_digest") or "")[:6] or None}
+    return libraries | {"DALI": dali if loader == "DALI" else None, "loader": loader} | code
 
 # %% ../../nbs/analysis/factors.ipynb #22e6671f
 def factors_of(run: Run) -> Factors:

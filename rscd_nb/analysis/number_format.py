@@ -79,5 +79,5 @@ def plain(
     text: str,  # a name that somebody chose: of a class, a data set, an arm
 ) -> str:
     "A name as Markdown shows it letter by letter, in prose, in a table and in HTML."
-    marks = r"([\\`*\[\]<>|$&~#])|(?<!\w)_|_(?!\w)"
+    marks = r"([\\`*\[\]<>|$&~#@])|(?<!\w)_|_(?!\w)"
     return re.sub(marks, lambda mark: f"\\{mark[0]}", " ".join(text.split()))

@@ -25,7 +25,7 @@ from matplotlib.figure import Figure
 from .factors import rows_of
 from .report_folder import ReportFolder, check_records, record_files
 from .report_html import standalone_page
-from .report_markdown import Page, number_captions, to_page
+from .report_markdown import Page, number_captions, relinked, to_page, within_one_page
 from .report_readme import check_not_filled
 from .report_text import insert_values
 from .runs import load_for_report
@@ -139,11 +139,11 @@ def is_study(runs: Path) -> bool:
     return (runs / "published.csv").is_file()
 
 
-def _from_reports(text: str) -> str:
-    "A page with links as they are in a folder beside docs/ and nbs/. Its notebook lies in nbs/analysis."
-    text = re.sub(r"\]\((?:runs_)?(method|results|appendix)\.ipynb", r"](\1.md", text)
-    text = re.sub(r"\]\(\.\./(?!\.\./)", "](../nbs/", text)
-    return text.replace("](../../reports/", "](").replace("](../../", "](../")
+def _from_reports(target: str) -> str:
+    "The target of a link in nbs/analysis, as it is from a folder beside docs/ and nbs/."
+    target = re.sub(r"^(?:runs_)?(method|results|appendix)\.ipynb", r"\1.md", target)
+    target = re.sub(r"^\.\./(?!\.\./)", "../nbs/", target)
+    return re.sub(r"^\.\./\.\./", "../", target.removeprefix("../../reports/"))
 
 
 def _study_pages(runs: Path) -> list[Page]:
@@ -172,23 +172,18 @@ def write_reports(
     check_records(runs, found, out)
     folder = ReportFolder(check_folder(out))
     pages = _study_pages(runs) if of_study else _own_pages(runs, folder)
-    figures = {f"figures/{name}": content for page in pages for name, content in page.files.items()}
-    if runs == (out / "records").resolve():  # they are the source
-        folder.earlier = {name: digest for name, digest in folder.earlier.items() if name.startswith("figures/")}
-        folder.replace(figures)
-    else:
-        folder.replace(figures | record_files(found, runs))
-    texts = {page.name: _from_reports(page.text) for page in pages}
-    for name, text in texts.items():
-        write_atomic(out / f"{name}.md", text)
-    whole = re.sub(
-        r"\]\((method|results|appendix)\.md(#[^)]*)?\)",
-        lambda to: f"]({to[2] or '#' + to[1]})",
-        "\n".join(texts.values()),
-    )
-    write_atomic(out / "report.html", standalone_page(whole, out, "" if of_study else "Method and Results"))
+    folder.write({f"figures/{name}": content for page in pages for name, content in page.files.items()})
+    texts = {f"{page.name}.md": relinked(page.text, _from_reports) for page in pages}
+    whole = relinked("\n".join(texts.values()), within_one_page)
+    texts["report.html"] = standalone_page(whole, out, "" if of_study else "Method and Results")
     labels = {} if of_study else {run.record["run"]: row.label for row in rows_of(found) for run in row.runs}
-    write_atomic(out / "runs.csv", runs_csv(found, labels))
+    texts["runs.csv"] = runs_csv(found, labels)
+    files = {name: text.encode() for name, text in texts.items()}
+    if not of_study:  # git has the study's
+        folder.back_up_foreign_files(files)
+    is_source = runs == (out / "records").resolve()
+    folder.write(files | ({} if is_source else record_files(found, runs)))
+    folder.finish(keep="records/" if is_source else None)
 
 # %% ../../nbs/analysis/report.ipynb #5a93b792
 def to_html(

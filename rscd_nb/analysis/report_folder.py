@@ -8,11 +8,12 @@ __all__ = []
 # %% ../../nbs/analysis/report_folder.ipynb #128284e6
 import hashlib
 import json
-import re
 from collections.abc import Sequence
 from contextlib import suppress
 from itertools import count
 from pathlib import Path
+
+from loguru import logger
 
 from .report_markdown import Page
 from .runs import Run, load_benches, machine_of
@@ -27,16 +28,22 @@ def _digest(content: bytes) -> str:
     return hashlib.sha256(content).hexdigest()
 
 
+def _is_inside(name: str) -> bool:
+    return not Path(name).is_absolute() and ".." not in Path(name).parts
+
+
+def back_up(name: str, content: bytes, folder: Path) -> Path:
+    "Keep the content of a file under a free name, such as `results.md.1.bak`."
+    return write_atomic(next(path for k in count(1) if not (path := folder / f"{name}.{k}.bak").exists()), content)
+
+
 class ReportFolder:
     "The folder that a report is written to."
 
     def __init__(self, path: Path) -> None:
-        self.path, self.earlier = path, {}
+        self.path, self.earlier, self.written = path, {}, {}
         with suppress(UserError, OSError):  # without the list, nothing is deleted
-            listed = read_json(path / MANIFEST)
-            self.earlier = {
-                name: listed[name] for name in listed if re.match(r"(figures|records)/", name) and "../" not in name
-            }
+            self.earlier = {name: digest for name, digest in read_json(path / MANIFEST).items() if _is_inside(name)}
 
     def is_ours(self, name: str) -> bool:
         "Whether a file is as an earlier report left it."
@@ -57,17 +64,28 @@ class ReportFolder:
                 page.files[free + suffix] = content
                 page.text = page.text.replace(f"](figures/{stem}{suffix})", f"](figures/{free}{suffix})")
 
-    def replace(self, files: dict[str, bytes]) -> None:
-        "Write figures and records, and then remove those of the earlier report that are no longer needed."
-        digests = {name: _digest(content) for name, content in files.items()}
+    def back_up_foreign_files(self, files: dict[str, bytes]) -> None:
+        "Keep a copy of each file by one of these names that the author has written or edited."
         for name, content in files.items():
-            if not (self.earlier.get(name) == digests[name] and self.is_ours(name)):
+            if self._is_taken(name, content):
+                copy = back_up(name, (self.path / name).read_bytes(), self.path)
+                logger.warning(f"{name} is replaced, but was not as a report had left it; the earlier file is {copy}")
+
+    def write(self, files: dict[str, bytes]) -> None:
+        "Write the files that have changed."
+        for name, content in files.items():
+            self.written[name] = _digest(content)
+            if not (self.earlier.get(name) == self.written[name] and self.is_ours(name)):
                 write_atomic(self.path / name, content)
-        for name in filter(self.is_ours, self.earlier.keys() - files.keys()):
+
+    def finish(self, keep: str | None = None) -> None:
+        "Remove the earlier report's files that are no longer needed, unless they begin with `keep`, and list the new."
+        stale = (name for name in self.earlier.keys() - self.written.keys() if not (keep and name.startswith(keep)))
+        for name in filter(self.is_ours, stale):
             (self.path / name).unlink(missing_ok=True)
             with suppress(OSError):  # it holds other files
                 (self.path / name).parent.rmdir()
-        write_atomic(self.path / MANIFEST, json.dumps(digests, indent=0, sort_keys=True) + "\n")
+        write_atomic(self.path / MANIFEST, json.dumps(self.written, indent=0, sort_keys=True) + "\n")
 
 # %% ../../nbs/analysis/report_folder.ipynb #636ba7b4
 def _without_names(run: Run, machines: list[str]) -> dict:

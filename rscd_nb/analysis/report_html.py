@@ -57,7 +57,8 @@ def _anchor(title: str) -> str:
 def _formula(latex: str, display: str) -> str:
     "MathML, or the source of a formula that cannot be converted."
     with suppress(Exception):  # the converter has no common base class for its errors
-        mathml = convert(re.sub(r"\\(?:begin|end)\{equation\*?\}", "", latex), display=display)
+        known = re.sub(r"\\(?:begin|end)\{equation\*?\}", "", latex).replace("{aligned}", "{align*}")
+        mathml = convert(known, display=display)
         return re.sub(r"<(?!/?m[a-z]+[ />]|/?none[ />])", "&lt;", mathml)
     return f"<code>{html.escape(latex)}</code>"
 
@@ -99,7 +100,7 @@ class _Renderer(mistune.HTMLRenderer):
         path, alt = (self.folder / unquote(url)[:255]).resolve(), mistune.util.striptags(text)
         kind = mimetypes.guess_type(path)[0] or ""
         if path.parent != (self.folder / "figures").resolve() or not (kind.startswith("image/") and path.is_file()):
-            return text
+            return self.link(text or html.escape(url), url) if re.match("https?:", url) else text
         content = path.read_bytes()
         return f'<img alt="{alt}"{_width(content)} src="data:{kind};base64,{base64.b64encode(content).decode()}">'
 

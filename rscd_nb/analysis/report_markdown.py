@@ -9,7 +9,7 @@ __all__ = []
 import base64
 import html
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from urllib.parse import unquote
@@ -99,6 +99,20 @@ def _from_output(output: NotebookNode, page: Page) -> str:
 _ENVIRONMENT = re.compile(r"(?ms)^\$\$.*?\$\$|^```.*?^```|^(\\begin\{(equation|align|gather)(\*?)\}.*?\\end\{\2\3\})")
 
 
+_CODE_OR_MATH = r"(?ms:^```.*?^```|^~~~.*?^~~~|\$\$.*?\$\$)|\\.|`[^`\n]+`|\$[^$\n]+\$"
+
+
+def relinked(text: str, change: Callable[[str], str]) -> str:
+    "Markdown with other targets of its links and pictures. Code, formulas and escaped brackets stay."
+    return re.sub(rf"{_CODE_OR_MATH}|\]\(([^)\s]+)", lambda to: f"]({change(to[1])}" if to[1] else to[0], text)
+
+
+def within_one_page(target: str) -> str:
+    "The target of a link between the pages of a report, once they are joined."
+    found = re.fullmatch(r"(method|results|appendix)\.md(#.*)?", target)
+    return found[2] or f"#{found[1]}" if found else target
+
+
 def _with_display_math(text: str) -> str:
     "Put dollar signs around LaTeX environments, which Jupyter shows without them."
     return _ENVIRONMENT.sub(lambda found: f"\n$$\n{found[1]}\n$$\n" if found[1] else found[0], text)
@@ -118,6 +132,7 @@ def _from_prose(cell: NotebookNode, folder: Path, page: Page) -> str:
         return f"![figure]({html.unescape(tag[1])})"
 
     text = re.sub(r"""<img\s[^>]*?src=["']([^"']+)["'][^>]*>""", as_markdown, cell["source"])
+    text = re.sub(r"(?ims)^<table\b.*?</table>", lambda table: f"\n{_from_html(table[0])}\n", text)
     return _with_display_math(re.sub(r"""!\[([^\]]*)\]\((.+?)(?: "[^"]*")?\)(?!\.\w)""", copied, text))
 
 # %% ../../nbs/analysis/report_markdown.ipynb #23dbdb3a
@@ -151,4 +166,4 @@ def number_captions(pages: Sequence[Page]) -> None:
             label: f"{kind} {k}" for k, label in enumerate((one for one in labels if one.startswith(prefix)), 1)
         }
     for page in pages:
-        page.text = re.sub(r"@(?:fig|tbl)-[\w.-]*\w", lambda found: numbers.get(found[0], found[0]), page.text)
+        page.text = re.sub(r"(?<!\\)@(?:fig|tbl)-[\w.-]*\w", lambda found: numbers.get(found[0], found[0]), page.text)

@@ -9,13 +9,18 @@ __all__ = []
 import os
 import re
 import subprocess
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
+from itertools import pairwise
 from pathlib import Path
+from typing import NamedTuple
 from urllib.parse import quote
 
 from loguru import logger
+from markdown_it import MarkdownIt
 
+from .report_folder import back_up
+from .report_markdown import relinked, within_one_page
 from ..core import UserError, write_atomic
 
 # %% ../../nbs/analysis/report_readme.ipynb #008094fb
@@ -49,49 +54,59 @@ def check_not_filled(readme: Path) -> None:  # raises UserError
         )
 
 # %% ../../nbs/analysis/report_readme.ipynb #980f816a
-def _headings(lines: Sequence[str]) -> Iterator[tuple[int, int, str]]:
-    "The line number, level and title of each heading outside code blocks."
-    fence = ""
-    for number, line in enumerate(lines):
-        if found := re.match(r" {0,3}(`{3,}|~{3,})", line):
-            fence = "" if fence and found[1].startswith(fence) else fence or found[1]
-        elif not fence and (found := re.match(r"\ufeff? {0,3}(#{1,6})\s+(.*?)[\s#]*$", line)):
-            yield number, len(found[1]), found[2]
+class _Heading(NamedTuple):
+    start: int  # line numbers; an underlined heading has two lines
+    stop: int
+    level: int
+    title: str
 
 
-def _section(lines: Sequence[str], title: str) -> tuple[int, int, int] | None:
-    "The first line of a section's text, the line after it, and its heading's level. `## 2. Methods` is Method too."
-    headings, name = [*_headings(lines)], rf"(\d+\.?\s+)?{title.removesuffix('s')}s?"
-    matches = [heading for heading in headings if re.fullmatch(name, heading[2], re.IGNORECASE)]
-    if not matches:
+def _headings(lines: Sequence[str]) -> list[_Heading]:
+    "The headings outside code blocks, comments, lists and quotations."
+    tokens = MarkdownIt().parse("\n".join(lines).removeprefix("\ufeff"))
+    opened = [(token, after) for token, after in pairwise(tokens) if token.type == "heading_open" and not token.level]
+    return [_Heading(*(token.map or (0, 0)), int(token.tag[1]), after.content) for token, after in opened]
+
+
+def _section(lines: Sequence[str], title: str) -> tuple[_Heading, int] | None:
+    "A section's heading, and the line after its text. `## 2. Methods` is Method too, and `### Methods` is not."
+    headings = [heading for heading in _headings(lines) if heading.level <= 2]
+    name = rf"(\d+\.?\s+)?{title.removesuffix('s')}s?"
+    if not (matches := [heading for heading in headings if re.fullmatch(name, heading.title, re.IGNORECASE)]):
         return None
-    start, level, _ = min(matches, key=lambda heading: abs(heading[1] - 2))
-    return start + 1, next((n for n, other, _ in headings if n > start and other <= level), len(lines)), level
+    found = max(matches, key=lambda heading: heading.level)
+    return found, next((other.start for other in headings if other.start > found.start), len(lines))
 
 
-def _embedded(page: str, level: int, folder: str) -> list[str]:
-    "A page's lines without its title, with headings below a level and links that start from the README."
-    page = re.sub(r"\]\((method|results)\.md(#[^)]*)?\)", lambda link: f"]({link[2] or '#' + link[1]})", page)
-    lines = re.sub(r"(?<!\\)\]\((?![#/]|\w+:)", lambda _: f"]({quote(folder)}/", page).splitlines()
-    for number, own, _ in [*_headings(lines)]:
-        lines[number] = (
-            "" if own == 1 and not number else "#" * max(level - 1, level + 1 - own) + lines[number].lstrip()
-        )
+def _embedded(page: str, folder: str) -> list[str]:
+    "A page's lines without its title, with headings below the second level and links that start from the README."
+
+    def moved(target: str) -> str:
+        target = within_one_page(target)
+        return target if re.match(r"[#/]|\w+:", target) else f"{quote(folder)}/{target}"
+
+    lines = relinked(page, moved).splitlines()
+    for start, stop, level, title in reversed(_headings(lines)):
+        lines[start:stop] = [] if (start, level) == (0, 1) else [f"{'#' * min(max(level + 1, 3), 6)} {title}"]
     return "\n".join(lines).strip("\n").split("\n")
 
 # %% ../../nbs/analysis/report_readme.ipynb #9eb2ebbd
 def _filled(lines: list[str], title: str, page: str, folder: str) -> tuple[list[str], bool]:
     "The lines with a page in its section, and whether that has replaced text that no report wrote."
-    if not _section(lines, title):
+    if not (section := _section(lines, title)):
         later = _section(lines, "Results") if title == "Method" else None
-        at = later[0] - 1 if later else len(lines)
+        at = later[0].start if later else len(lines)
         lines = [*lines[:at], *[""] * bool(at and lines[at - 1].strip()), f"## {title}", *lines[at:]]
-    start, stop, level = _section(lines, title) or (0, 0, 0)
-    body, old = [BEGIN, "", *_embedded(page, level, folder), "", END], [line.strip() for line in lines[start:stop]]
+        if not (section := _section(lines, title)):
+            raise UserError(f"the README has no heading ## {title}, and ends inside a code block or comment; add it.")
+    start, stop = section[0].stop, section[1]
+    body, old = [BEGIN, "", *_embedded(page, folder), "", END], [line.strip() for line in lines[start:stop]]
     if BEGIN in old and END in old[old.index(BEGIN) :]:
         first = old.index(BEGIN)
         return [*lines[: start + first], *body, *lines[start + old.index(END, first) + 1 :]], False
-    return [*lines[:start], "", *body, *[""] * (stop < len(lines)), *lines[stop:]], any(old)
+    definitions = [line for line in old if re.match(r"\[[^\]]+\]:\s", line)]  # of links anywhere in the file
+    after = [*[""] * bool(definitions), *definitions, *[""] * (stop < len(lines))]
+    return [*lines[:start], "", *body, *after, *lines[stop:]], any(line not in ("", *definitions) for line in old)
 
 
 def _is_ignored_by_git(path: Path, beside: Path) -> bool:
@@ -112,8 +127,7 @@ def fill_readme(
         lines, replaced = _filled(lines, title, (report / f"{title.lower()}.md").read_text(encoding="utf-8"), folder)
         has_replaced |= replaced
     if has_replaced:
-        backups = (report / f"{readme.name}.{number}.bak" for number in range(1, 10_000))
-        backup = write_atomic(next(path for path in backups if not path.exists()), before)
+        backup = back_up(readme.name, before.encode(), report)
         logger.warning(f"the text under Method or Results in {readme.name} is replaced; the earlier file is {backup}")
     write_atomic(readme, ("\r\n" if "\r\n" in before else "\n").join([*lines, ""]))
     if _is_ignored_by_git(report / "figures", readme.parent):

@@ -55,10 +55,15 @@ def _name(row: Row, group: Sequence[Row]) -> str:
     return plain(f"{method} ({settings})" if settings else method)
 
 # %% ../../nbs/reporting/answer.ipynb #6473109c
+def _method(row: Row) -> tuple:
+    "What makes another method, rather than another setting of one."
+    return rule_of(row.factors), row.factors["wire"], row.factors["between"]
+
+
 def _best_of_each_method(group: Sequence[Row]) -> list[Row]:
     "From the highest accuracy to the lowest."
     ranked = sorted(group, key=lambda row: -row.top1)
-    return [rows[0] for rows in grouped(ranked, lambda row: rule_of(row.factors))]
+    return [rows[0] for rows in grouped(ranked, _method)]
 
 
 def _contest(group: Sequence[Row]) -> tuple[list[Row], float, float]:
@@ -90,13 +95,19 @@ def accuracy_claim(group: Sequence[Row]) -> str:
     )
 
 # %% ../../nbs/reporting/answer.ipynb #8726e5db
+def _beats(best: Row, other: Row) -> bool:
+    "Whether a row is significantly more accurate than another."
+    lead, margin = interval(gains(best, other) or [0])
+    return lead > margin
+
+
 def _overview(groups: Sequence[Sequence[Row]]) -> str:
-    "In how many of the conditions with an interval a method was significantly the most accurate."
+    "In how many of the conditions with an interval a method was significantly more accurate than each other one."
     contests = [(group, *_contest(group)) for group in groups]
     tested = [contest for contest in contests if not math.isnan(contest[-1])]
     if len(tested) < 2:
         return ""
-    winners = [_name(ranked[0], group) for group, ranked, lead, margin in tested if lead > margin]
+    winners = [_name(best, group) for group, (best, *others), *_ in tested if all(_beats(best, o) for o in others)]
     of_all = f"the {len(tested)} conditions" + f" with {FEWEST} or more shared seeds" * (len(tested) < len(groups))
     if not winners:
         return f"**No method was significantly the most accurate in any of {of_all}.**"
@@ -147,6 +158,7 @@ CONFOUNDS = {  # settings that have nothing to do with communication
     "lr": "learning rate",
     "code": "code",
     "own files": "code",
+    "source": "code",
     "torch": "PyTorch version",
     **{key: key for key in ("weight_decay", "beta2", "momentum", "label_smoothing", "warmup_epochs", "precision")},
     **{key: key for key in ("clip_norm", "norm", "min_scale", "padding", "val_crop", "logit_adjustment", "fix_bn")},
@@ -157,7 +169,7 @@ def _confounds(group: Sequence[Row]) -> list[str]:
     "For methods other than the baseline's, the settings in which they differ from it besides communication."
     baseline, *others = group
     sentences = []
-    for row in _best_of_each_method([row for row in others if rule_of(row.factors) != rule_of(baseline.factors)]):
+    for row in _best_of_each_method([row for row in others if _method(row) != _method(baseline)]):
         keys = varying([row.factors, baseline.factors], method_keys(row.factors))
         if settings := [*dict.fromkeys(plain(CONFOUNDS[key]) for key in keys if key in CONFOUNDS)]:
             sentences.append(f"{_name(row, group)} differs from {_name(baseline, group)} also in {listed(settings)}")

@@ -9,6 +9,7 @@ __all__ = []
 import math
 import re
 from collections.abc import Iterator
+from typing import Any
 
 import pandas as pd
 
@@ -21,8 +22,16 @@ from .run_set import RunSet
 from .summary import MISSING, cells, label_columns, means
 
 # %% ../../nbs/reporting/original_study.ipynb #fd6bde92
-_SHARED = {"model": "resnet50", "weights": None, "crop": 176, "batch_size": 512, "length": "60 epochs", "wire": "fp32"}
-_SHARED |= {"sync_every": 1, "between": "workers"}
+_SHARED: dict[str, Any] = {
+    "model": "resnet50",
+    "weights": None,
+    "crop": 176,
+    "batch_size": 512,
+    "length": "60 epochs",
+    "wire": "fp32",
+}
+_SHARED |= {"sync_every": 1, "between": "workers", "weight_decay": 2**-15, "label_smoothing": 0.1, "code": ""}
+_SHARED |= {"warmup_epochs": 5, "min_scale": 0.08, "val_crop": 224, "fix_bn": None, "logit_adjustment": 0}
 CONFIGURATIONS = {  # by the method's name in published.csv
     "All-Reduce": _SHARED | {"strategy": "allreduce", "optimizer": "adam", "lr": 1e-3},
     "decentralized": _SHARED
@@ -40,13 +49,15 @@ def original_method(row: Row) -> str | None:
 
 
 def published_for(row: Row, published: pd.DataFrame) -> pd.DataFrame:  # empty for another configuration
-    "The lines of published.csv with a row's configuration and split, beginning with that of its GPU."
+    "The lines of published.csv with a row's configuration and split, beginning with that of its hardware."
     lines = published[
         (published["method"] == original_method(row))
         & (published["images"].replace("even split", "IID") == row.factors["split"])
     ]
     gpus = lines["machines"].str.extract(r"\b(A\d+)\b")[0].fillna("")
-    is_same = [bool(gpu and re.search(rf"\b{gpu}\b", row.factors["hardware"])) for gpu in gpus]
+    hardware, layout = row.factors["hardware"], (row.factors["workers"], row.factors["nodes"])
+    is_alike = layout == (8, "2 nodes") and " + " not in hardware
+    is_same = [bool(is_alike and gpu and re.search(rf"\b{gpu}\b", hardware)) for gpu in gpus]
     return lines.assign(gpu=gpus, is_same=is_same).sort_values("is_same", ascending=False, kind="stable")
 
 # %% ../../nbs/reporting/original_study.ipynb #b2ba9083

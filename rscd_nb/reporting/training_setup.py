@@ -110,6 +110,8 @@ def _schedule_text(rows: Sequence[Row]) -> str:
         schedule += " in some runs" * (len(warmed) < len(rows))
     cut = [row for row in rows if row.runs[0].setting.epochs_trained < row.factors["epochs"]]
     early = ", and stops before the schedule ends" * bool(cut) + " in some runs" * (0 < len(cut) < len(rows))
+    if all(row.runs[0].setting.epochs_trained <= row.factors["warmup_epochs"] for row in rows):
+        schedule, early = f"The learning rate rises linearly toward {peak}", ", and ends within this warm-up"
     return paragraph(
         f"{schedule}.",
         about(rows, lambda f: f["scale_lr"] != "none", "Local steps scale it with the number of workers ({scale_lr})."),
@@ -192,12 +194,12 @@ def evaluation_section(report: RunSet) -> Iterator[Block]:
     "How accuracy and time were measured, and how rows are compared."
     rows, seeds = report.rows, sorted({len(row.runs) for row in report.rows})
     unless = ", unless they are frozen" * any(row.factors["fix_bn"] for row in rows)
-    recalibrated = f"The BatchNorm statistics are first recomputed on up to {{bn_images}} training images{unless}."
+    recalibrated = f"Any BatchNorm statistics are first recomputed on a sample of the training images{unless}."
     yield paragraph(
         "We evaluate the average of all workers' models on the whole validation set, and report the last epoch."
         if any(row.factors["workers"] > 1 for row in rows)
         else "We evaluate the model on the whole validation set, and report the last epoch.",
-        about(rows, lambda factors: factors["bn_images"] and factors["norm"] == "batch", recalibrated),
+        about(rows, "bn_images", recalibrated),
         "The validation loss is cross-entropy without label smoothing.",
         "Training time is that of the slowest worker, without start-up and evaluation. "
         "It is omitted for runs that shared their machine with other jobs or waited for data."

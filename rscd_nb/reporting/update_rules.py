@@ -6,6 +6,7 @@
 __all__ = []
 
 # %% ../../nbs/reporting/update_rules.ipynb #1391efc2
+import re
 from collections.abc import Iterator, Sequence
 
 import matplotlib.pyplot as plt
@@ -55,6 +56,12 @@ RULES = {  # by name: what the method does, and its formula
         "gives each worker its own model. A worker first updates it, and then averages it with those of its peers.",
         r"x_i \leftarrow \sum_{j} W_{ij} \left(x_j - u(g_j)\right)",
     ),
+    "Streaming DiLoCo": (
+        "gives each worker its own model, and sends one fragment of it to all workers in each step while training "
+        r"continues. An outer step $o$ is applied to the average of their copies $\tilde{x}_j$, and the worker adds "
+        "its progress since sending.",
+        r"x_i \leftarrow o\left(\frac{1}{n} \sum_{j} \tilde{x}_j\right) + (x_i - \tilde{x}_i)",
+    ),
     "Streaming gossip": (
         "gives each worker its own model, and sends one fragment of it in each step while training continues. When "
         r"the peers' copies $\tilde{x}_j$ of a fragment arrive, an outer step $o$ (the identity at short intervals, "
@@ -69,6 +76,8 @@ def rule_of(factors: dict) -> str:
     strategy, every = factors["strategy"], factors["sync_every"]
     if strategy == "allreduce":
         return "All-Reduce" if every == 1 else "Local SGD"
+    if strategy == "diloco" and every == "auto":
+        return "Streaming DiLoCo"
     if strategy == "gossip" and (every == "auto" or factors["overlap"]):
         return "Streaming gossip"
     if strategy == "gossip":
@@ -93,15 +102,23 @@ def _has_fixed_outer_step(factors: dict) -> bool:
     return has_outer_step and factors["sync_every"] != "auto" and factors["outer_lr"] is not None
 
 
+def _has_synchronous_start(factors: dict) -> bool:
+    is_powersgd = rule_of(factors) == "All-Reduce" and factors["wire"] == "lowrank"
+    is_periodic = factors["sync_every"] != 1 and not rule_of(factors).startswith(("Streaming", "DiLoCo"))
+    return bool(factors["sync_epochs"]) and (is_powersgd or is_periodic)
+
+
 OPTIONS = (  # whether it applies, and its sentence with the values of factors in braces
     (lambda f: f["between"] == "machines", "The workers of a node average their gradients and act as one worker."),
     (lambda f: f["sync_every"] == "auto", "The interval between exchanges and their format follow the measured link."),
     (lambda f: f["sync_every"] not in (1, "auto"), "The model is exchanged once in {sync_every} steps."),
     (lambda f: f["fragments"] > 1, "It is sent in {fragments} fragments."),
     (lambda f: f["overlap"], "A message is merged with a delay of {overlap} steps."),
+    (lambda f: rule_of(f) == "DiLoCo" and f["overlap"], "Workers then move halfway to the shared weights."),
+    (_has_synchronous_start, "Training begins with {sync_epochs} fully synchronous epochs."),
     (_has_fixed_outer_step, "The outer learning rate is {outer_lr} and the outer momentum {outer_momentum}."),
     (lambda f: f["rounds_per_step"] not in (1, "auto"), "Each step has {rounds_per_step} gossip rounds."),
-    (lambda f: f["rounds_per_step"] == "auto", r"Each step has $\lceil \log_2(n) / 2 \rceil$ gossip rounds."),
+    (lambda f: f["rounds_per_step"] == "auto", r"Each step has at most $\lceil \log_2(n) / 2 \rceil$ gossip rounds."),
     (lambda f: f["full_sync_steps"], "The first {full_sync_steps} steps average gradients over all workers."),
     (lambda f: f["correct_noise"], "A noise correction rescales the optimizer's steps to those of the global batch."),
     (lambda f: f["second_moment"] != "local", "The optimizer uses the {second_moment} estimate of the second moment."),
@@ -114,13 +131,15 @@ def _options_text(rows: Sequence[Row]) -> str:
         return factors["wire"] != "fp32" and factors["sync_every"] != "auto"
 
     formats = " or ".join(dict.fromkeys(_compression(row.factors) for row in rows if is_compressed(row.factors)))
-    options = [about(rows, applies, sentence).replace(" 1 steps", " 1 step") for applies, sentence in OPTIONS]
+    options = [about(rows, applies, sentence) for applies, sentence in OPTIONS]
+    options = [re.sub(r" 1 (step|fully synchronous epoch)s", r" 1 \1", sentence) for sentence in options]
     return paragraph(about(rows, is_compressed, "Messages are {formats}.", formats=formats), *options)
 
 # %% ../../nbs/reporting/update_rules.ipynb #1ec56862
-def has_topology(factors: dict) -> bool:
-    "Whether a row's workers average with some peers rather than with all workers."
-    return factors["strategy"] not in ("allreduce", "diloco") and factors["workers"] > 1
+def has_topology(row: Row) -> bool:
+    "Whether a row's workers average with the peers of a topology."
+    is_built_in = row.factors["strategy"] in ("gossip", "decent-dp") and row.factors["workers"] > 1
+    return is_built_in or "rounds" in row.runs[0].record
 
 
 def topology_of(run: Run) -> Topology | None:
@@ -128,7 +147,7 @@ def topology_of(run: Run) -> Topology | None:
     record, name, workers = run.record, run.rule["topology"], run.setting.workers
     if rounds := record.get("rounds"):
         return Topology(own_name(name), workers, tuple(tuple(map(tuple, groups)) for groups in rounds))
-    if is_own(name) or is_own(run.rule["strategy"]) or run.rule["between"] == "machines" or workers > 64:
+    if is_own(name) or run.rule["between"] == "machines" or workers > 64:
         return None
     try:
         return make_topology(name, workers, record.get("workers_per_node"))
@@ -169,7 +188,7 @@ def _topology_blocks(rows: Sequence[Row]) -> Iterator[Block]:
         topologies[f"{label} ({len(topologies) + 1})" if label in topologies else label] = topology
     users = grouped(rows, lambda row: rule_of(row.factors))
     yield paragraph(
-        "The *topology* divides the workers into groups of peers, which change from round to round.",
+        "The *topology* divides the workers into groups of peers in each round.",
         "The mixing matrix has $W_{ij} = 1/m$ if workers $i$ and $j$ are in the same group of $m$, and 0 otherwise.",
         *(
             f"{plain(own_name(rule_of(some[0].factors)))} uses the topology {either(some, 'topology', own_name)}."
@@ -196,5 +215,5 @@ def methods_section(report: RunSet) -> Iterator[Block]:
         text, formula = RULES.get(name, (f"is a custom strategy, defined in {plain(name.rpartition(':')[0])}.", ""))
         yield paragraph(f"**{plain(own_name(name))}**", text, _options_text(rows))
         yield formula and f"$$\n{formula}\n$$"
-    if rows := [row for row in report.rows if has_topology(row.factors)]:
+    if rows := [row for row in report.rows if has_topology(row)]:
         yield from _topology_blocks(rows)

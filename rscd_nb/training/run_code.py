@@ -19,6 +19,7 @@ from typing import Any
 
 from loguru import logger
 
+import rscd_nb
 from ..cells import global_names, value_digest
 from rscd_nb.chapters import (
     CHAPTERS,
@@ -164,6 +165,16 @@ def warn_of_unused_edits() -> None:
                         f"warning: {name} was replaced, but {module.__name__} still calls the exported function; "
                         f"edit it in {_notebook(chapter)} and run nbdev_export"
                     )
+
+# %% ../../nbs/training/run_code.ipynb #d58208d2
+TRAINING_PACKAGES = ("algorithms", "data", "distributed", "models", "training")
+
+
+def source_digest(package: Path = Path(rscd_nb.__file__).parent) -> str:
+    "A digest of the modules that take part in training, without blank lines and lines of comments."
+    files = sorted(path for name in TRAINING_PACKAGES for path in (package / name).rglob("[!.]*.py"))
+    lines = (line.rstrip() for path in files for line in path.read_bytes().splitlines())
+    return short_digest([line for line in lines if line and not line.lstrip().startswith(b"#")])
 
 # %% ../../nbs/training/run_code.ipynb #51f195b1
 def stored_edits(run_dir: Path) -> dict[str, str] | None:

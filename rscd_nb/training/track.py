@@ -34,7 +34,7 @@ from ..core import UserError, read_jsonl, write_atomic, writing
 from ..distributed.process_group import World
 from ..launcher.progress import Pace
 from .hardware import processor_name
-from .run_code import current_edits
+from .run_code import current_edits, source_digest
 
 PACKAGES = ("rscd-nb", "torch", "torchvision", "decent-dp", "nvidia-dali-cuda110", "nvidia-dali-cuda120", "nvidia-dali-cuda130")  # their versions are recorded
 
@@ -97,7 +97,7 @@ def provenance() -> dict:
     import torch
 
     gpu = torch.cuda.get_device_name() if torch.cuda.is_available() else None
-    return conditions() | {"gpu": gpu, "started": datetime.now(timezone.utc).isoformat(timespec="seconds")}
+    return conditions() | {"source_digest": source_digest(), "gpu": gpu, "started": datetime.now(timezone.utc).isoformat(timespec="seconds")}
 
 # %% ../../nbs/training/43_track.ipynb #2ce4f651
 class _LogFile:
