@@ -21,7 +21,7 @@ from rscd_nb.core import die_with_parent, prctl
 ROOT = Path(__file__).resolve().parent.parent
 PRELOADED = "cli analysis.report distributed.data_parallel distributed.kernels jobs.netlab jobs.sweep models.weights"
 OF_WORKERS = dict.fromkeys(  # imported once, not by each worker
-    ("nbs/lightning.ipynb", "nbs/distributed/advice.ipynb"), ("lightning", "transformers.trainer")
+    ("nbs/interfaces/lightning.ipynb", "nbs/distributed/wrapper/advice.ipynb"), ("lightning", "transformers.trainer")
 )
 
 

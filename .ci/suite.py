@@ -46,19 +46,19 @@ LONGEST = (  # begin first, so that no core is idle at the end; each of xdist's 
     "light",
 )
 DISTRIBUTED = (  # how their names begin
-    r"torch_patches|distributed/|algorithms/|(pytorch_)?lightning|transformers|devices|pretend_gpu|"
-    r"jobs/machines|launcher/(agent|job_spec|rendezvous)|scripts/(patch_ddp|worker)"
+    r"base/torch_patches|distributed/|algorithms/|interfaces/((pytorch_)?lightning|transformers)|devices|"
+    r"pretend_gpu|jobs/machines|launcher/(agent|job_spec|rendezvous)|scripts/(patch_ddp|worker)"
 )
 ALIASES = {  # notebooks that PART also finds by an earlier name or number
-    "files": "00_files",
-    "signals": "04_signals",
-    "records": "05_records",
-    "released": "06_released",
-    "torch_patches": "07_torch_patches",
-    "package": "81_package",
-    "lightning": "82_callers",
-    "pytorch_lightning": "82_pytorch_lightning",
-    "transformers": "83_transformers",
+    "base/files": "00_files",
+    "base/signals": "04_signals",
+    "base/records": "05_records",
+    "base/released": "06_released",
+    "base/torch_patches": "07_torch_patches",
+    "interfaces/package": "81_package",
+    "interfaces/lightning": "82_callers",
+    "interfaces/pytorch_lightning": "82_pytorch_lightning",
+    "interfaces/transformers": "83_transformers",
     "analysis/statistics": "69_statistics",
     "analysis/number_format": "69_words",
     "analysis/runs": "70_runs",
@@ -81,7 +81,7 @@ ALIASES = {  # notebooks that PART also finds by an earlier name or number
     "data/damage": "09_damage",
     "data/archives": "14_archives",
     "data/memory": "15_memory",
-    "data/jpegs": "16_jpegs",
+    "data/prepare/jpegs": "16_jpegs",
     "data/stand_in": "18_stand_in",
     "data/fonts": "lettering",
     "data/image_formats": "pictures",

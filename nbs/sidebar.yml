@@ -29,17 +29,18 @@ website:
       - section: Core
         contents:
           - 00_core.ipynb
-          - files.ipynb
-          - chapters.ipynb
-          - exports.ipynb
-          - edits.ipynb
-          - console.ipynb
+          - base/files.ipynb
+          - base/chapters.ipynb
+          - base/exports.ipynb
+          - base/edits.ipynb
+          - base/console.ipynb
           - 01_config.ipynb
-          - cells.ipynb
+          - base/cells.ipynb
           - 02_methods.ipynb
-          - signals.ipynb
-          - records.ipynb
-          - released.ipynb
+          - base/signals.ipynb
+          - base/records.ipynb
+          - base/released.ipynb
+          - base/torch_patches.ipynb
       - section: Data
         contents:
           - data/damage.ipynb
@@ -56,25 +57,27 @@ website:
           - data/readers.ipynb
           - data/14_loader.ipynb
           - data/archives.ipynb
-          - data/parquet.ipynb
           - data/memory.ipynb
           - data/copying.ipynb
           - data/leases.ipynb
           - data/15_preload.ipynb
           - data/16_check.ipynb
-          - data/jpegs.ipynb
           - data/exif.ipynb
-          - data/tables.ipynb
-          - data/file_names.ipynb
-          - data/columns.ipynb
-          - data/class_names.ipynb
-          - data/labels.ipynb
-          - data/class_folders.ipynb
-          - data/sequences.ipynb
-          - data/split.ipynb
           - data/17_synthetic.ipynb
           - data/patches.ipynb
           - data/stand_in.ipynb
+      - section: Data preparation
+        contents:
+          - data/prepare/split.ipynb
+          - data/prepare/parquet.ipynb
+          - data/prepare/jpegs.ipynb
+          - data/prepare/tables.ipynb
+          - data/prepare/file_names.ipynb
+          - data/prepare/columns.ipynb
+          - data/prepare/class_names.ipynb
+          - data/prepare/labels.ipynb
+          - data/prepare/class_folders.ipynb
+          - data/prepare/sequences.ipynb
       - section: Models and optimization
         contents:
           - models/model.ipynb
@@ -83,65 +86,72 @@ website:
           - models/global_adam.ipynb
           - models/22_loss.ipynb
           - models/weights.ipynb
-      - section: Distributed engine
+      - section: Distributed training
         contents:
           - distributed/data_parallel.ipynb
           - distributed/batch_sampler.ipynb
-          - distributed/local_replica.ipynb
-          - distributed/bucket.ipynb
-          - distributed/schedule.ipynb
-          - distributed/stream.ipynb
-          - distributed/adaptive_step.ipynb
-          - distributed/fragment_format.ipynb
-          - distributed/stream_engine.ipynb
-          - distributed/stream_mean.ipynb
-          - distributed/auto_schedule.ipynb
-          - distributed/pacer.ipynb
-          - distributed/script_collectives.ipynb
-          - distributed/lightning_stop.ipynb
-          - distributed/held_exchange.ipynb
-          - distributed/link.ipynb
-          - distributed/timing.ipynb
           - distributed/compression.ipynb
           - distributed/kernels.ipynb
-          - distributed/transport.ipynb
-          - distributed/gloo_route.ipynb
-          - distributed/background.ipynb
-          - distributed/group_pool.ipynb
           - distributed/topology.ipynb
-          - distributed/noise.ipynb
-          - distributed/sampling.ipynb
-          - distributed/options.ipynb
-          - distributed/workers.ipynb
-          - distributed/replicas.ipynb
-          - distributed/collectives.ipynb
-          - distributed/hierarchical.ipynb
-          - distributed/gradient_ranges.ipynb
-          - distributed/process_group.ipynb
-          - distributed/devices.ipynb
-          - distributed/loop_monitor.ipynb
-          - distributed/optimizer_hooks.ipynb
-          - distributed/evaluation.ipynb
-          - distributed/optimizer_buckets.ipynb
-          - distributed/weight_edits.ipynb
-          - distributed/edit_log.ipynb
-          - distributed/loaded_weights.ipynb
-          - distributed/loop_check.ipynb
-          - distributed/same_gradients.ipynb
-          - distributed/advice.ipynb
-          - distributed/fallback_cost.ipynb
-          - distributed/buffer_broadcast.ipynb
-          - distributed/buffers.ipynb
-          - distributed/input_history.ipynb
-          - distributed/batch_sizes.ipynb
-          - distributed/speed_advisor.ipynb
-          - distributed/ddp_interface.ipynb
-          - torch_patches.ipynb
           - distributed/methods.ipynb
           - distributed/local_sgd.ipynb
-          - distributed/several_machines.ipynb
-          - distributed/other_loops.ipynb
-          - distributed/ddp_parity.ipynb
+      - section: Communication
+        contents:
+          - distributed/comm/transport.ipynb
+          - distributed/comm/workers.ipynb
+          - distributed/comm/link.ipynb
+          - distributed/comm/timing.ipynb
+          - distributed/comm/gloo_route.ipynb
+          - distributed/comm/background.ipynb
+          - distributed/comm/group_pool.ipynb
+          - distributed/comm/replicas.ipynb
+          - distributed/comm/collectives.ipynb
+          - distributed/comm/hierarchical.ipynb
+          - distributed/comm/gradient_ranges.ipynb
+          - distributed/comm/process_group.ipynb
+          - distributed/comm/devices.ipynb
+      - section: Replica
+        contents:
+          - distributed/replica/local_replica.ipynb
+          - distributed/replica/bucket.ipynb
+          - distributed/replica/schedule.ipynb
+          - distributed/replica/noise.ipynb
+          - distributed/replica/sampling.ipynb
+          - distributed/replica/options.ipynb
+          - distributed/replica/edit_log.ipynb
+          - distributed/replica/batch_sizes.ipynb
+          - distributed/replica/speed_advisor.ipynb
+      - section: Streaming
+        contents:
+          - distributed/streaming/stream_engine.ipynb
+          - distributed/streaming/stream.ipynb
+          - distributed/streaming/adaptive_step.ipynb
+          - distributed/streaming/fragment_format.ipynb
+          - distributed/streaming/stream_mean.ipynb
+          - distributed/streaming/auto_schedule.ipynb
+          - distributed/streaming/pacer.ipynb
+          - distributed/streaming/script_collectives.ipynb
+          - distributed/streaming/held_exchange.ipynb
+      - section: DDP wrapper
+        contents:
+          - distributed/wrapper/lightning_stop.ipynb
+          - distributed/wrapper/loop_monitor.ipynb
+          - distributed/wrapper/optimizer_hooks.ipynb
+          - distributed/wrapper/evaluation.ipynb
+          - distributed/wrapper/optimizer_buckets.ipynb
+          - distributed/wrapper/weight_edits.ipynb
+          - distributed/wrapper/loaded_weights.ipynb
+          - distributed/wrapper/loop_check.ipynb
+          - distributed/wrapper/same_gradients.ipynb
+          - distributed/wrapper/advice.ipynb
+          - distributed/wrapper/fallback_cost.ipynb
+          - distributed/wrapper/buffer_broadcast.ipynb
+          - distributed/wrapper/buffers.ipynb
+          - distributed/wrapper/input_history.ipynb
+          - distributed/wrapper/ddp_interface.ipynb
+          - distributed/wrapper/several_machines.ipynb
+          - distributed/wrapper/other_loops.ipynb
+          - distributed/wrapper/ddp_parity.ipynb
       - section: Launcher
         contents:
           - launcher/rendezvous.ipynb
@@ -275,7 +285,7 @@ website:
           - analysis/study.ipynb
           - analysis/explore.ipynb
           - analysis/legends.ipynb
-          - lab.ipynb
+          - interfaces/lab.ipynb
           - analysis/quickstart.ipynb
       - section: Sections of a report
         contents:
@@ -294,11 +304,11 @@ website:
       - section: Interfaces and integrations
         contents:
           - 80_cli.ipynb
-          - package.ipynb
-          - lightning.ipynb
-          - training_loops.ipynb
-          - pytorch_lightning.ipynb
-          - transformers.ipynb
+          - interfaces/package.ipynb
+          - interfaces/lightning.ipynb
+          - interfaces/training_loops.ipynb
+          - interfaces/pytorch_lightning.ipynb
+          - interfaces/transformers.ipynb
       - section: JupyterLab widgets
         contents:
           - explore/topologies.ipynb

@@ -134,7 +134,7 @@ def convert(
 
         links = link(path, out)
         return print(f"{', '.join(f'{n} {split}' for split, n in links.items())} images are in {out}")
-    from rscd_nb.data.jpegs import write_jpegs, written_text
+    from rscd_nb.data.prepare.jpegs import write_jpegs, written_text
 
     done = write_jpegs(path)
     print(written_text(done, path))
@@ -163,7 +163,7 @@ def split_command(
 
     rscd data split DCIM --labels classes.csv --out photos
     """
-    from rscd_nb.data.split import split_photographs
+    from rscd_nb.data.prepare.split import split_photographs
 
     names = lambda text: [name.strip() for name in text.split(",")] if text else []
     split_photographs(path, val, seed, out, move, dry_run, print, labels, encoding, names(columns), names(classes))
@@ -208,7 +208,7 @@ def train(
         from rscd_nb.jobs.machines import check_training_together, spec_of_training, settings_for_machines
         from rscd_nb.launcher.rendezvous import together
         from rscd_nb.jobs.netlab import train_in_network
-        from rscd_nb.data.class_folders import warn_if_split_is_stale
+        from rscd_nb.data.prepare.class_folders import warn_if_split_is_stale
         from rscd_nb.data.stand_in import write_missing
         from rscd_nb.training.train import check_training
         from rscd_nb.jobs.sweep import load_sweep
@@ -374,7 +374,7 @@ def sweep_command(
     """
     with fast_imports():
         from rscd_nb.analysis.report import write_reports
-        from rscd_nb.data.class_folders import warn_if_split_is_stale
+        from rscd_nb.data.prepare.class_folders import warn_if_split_is_stale
         from rscd_nb.data.stand_in import write_missing
         from rscd_nb.jobs.sweep import SomeFailed, finished, gpu_type_of, load_sweep, run_in_turn, run_side_by_side, submit, workers_of
         from rscd_nb.training.run_code import log_edits
@@ -721,7 +721,7 @@ def environment():
 
     import torch
 
-    from rscd_nb.distributed.devices import nccl_version
+    from rscd_nb.distributed.comm.devices import nccl_version
     from rscd_nb.jobs.netlab import obstacle
     from rscd_nb.jobs.slurmlab import missing_daemons
 

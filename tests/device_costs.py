@@ -11,7 +11,7 @@ from device_fixture import Case, Results
 from device_training import ORDINARY, SETTINGS, Normalized
 from torch import Tensor, nn
 
-from rscd_nb.distributed.gradient_ranges import GradientRanges
+from rscd_nb.distributed.comm.gradient_ranges import GradientRanges
 from rscd_nb.distributed.methods import parallelize
 
 WEIGHTS = 2**20  # of the model whose memory is counted

@@ -24,8 +24,8 @@ import torch._dynamo  # optimizers import it: once here, not in each worker
 import torch.distributed as dist
 from loguru import logger
 
-from rscd_nb.distributed.devices import connects_eagerly
-from rscd_nb.distributed.link import Link
+from rscd_nb.distributed.comm.devices import connects_eagerly
+from rscd_nb.distributed.comm.link import Link
 
 Case = Callable[[torch.device], Any]  # called on every worker; returns tensors and built-in types
 TIMEOUT = 240  # seconds for one case

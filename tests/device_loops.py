@@ -13,7 +13,7 @@ from device_training import TOLERANCES, Normalized, batch, difference, flat, net
 from torch import Tensor, nn
 from torch.nn.utils.rnn import PackedSequence, pack_sequence
 
-from rscd_nb.distributed.devices import is_gpu
+from rscd_nb.distributed.comm.devices import is_gpu
 from rscd_nb.distributed.methods import parallelize
 
 

@@ -9,7 +9,7 @@ import torch
 from device_fixture import Results, why_unavailable
 from device_training import SETTINGS, batch, flat, network
 
-from rscd_nb.distributed.collectives import ConsensusSample
+from rscd_nb.distributed.comm.collectives import ConsensusSample
 from rscd_nb.distributed.methods import parallelize
 
 TRAININGS = {name: SETTINGS[name] for name in ("gossip", "hierarchical_int4", "powersgd", "diloco", "decent_dp")}

@@ -19,7 +19,7 @@ from device_fixture import Results, why_unavailable
 from device_training import SETTINGS, VARIANTS
 
 from rscd_nb import GossipDataParallel
-from rscd_nb.distributed.link import Link
+from rscd_nb.distributed.comm.link import Link
 
 PACKAGE = Path(__file__).resolve().parent.parent / "rscd_nb"
 # CUDA has no kernel with which GradScaler could unscale bf16 gradients.
@@ -131,6 +131,6 @@ def asks_for_cuda(node: ast.AST) -> bool:
 class Source(unittest.TestCase):
     def test_few_modules_name_a_kind_of_device(self) -> None:
         """The mock GPU enters no branch that asks for CUDA."""
-        files = [path for folder in ("distributed", "launcher", "scripts") for path in (PACKAGE / folder).glob("*.py")]
+        files = [path for folder in ("distributed", "launcher", "scripts") for path in (PACKAGE / folder).rglob("*.py")]
         asking = {path.stem for path in files if any(map(asks_for_cuda, ast.walk(ast.parse(path.read_bytes()))))}
         self.assertEqual(asking, {"devices", "process_group"})  # the second chooses a configured run's GPU

@@ -16,8 +16,8 @@ from device_fixture import Results, why_unavailable
 from rscd_nb.algorithms.simulate import make_workers
 from rscd_nb.config import Config, DataConfig, TrainConfig
 from rscd_nb.data.synthetic import write_synthetic
-from rscd_nb.distributed.devices import set_device
-from rscd_nb.distributed.process_group import World
+from rscd_nb.distributed.comm.devices import set_device
+from rscd_nb.distributed.comm.process_group import World
 from rscd_nb.training.checks import plan
 from rscd_nb.training.track import Tracker
 from rscd_nb.training.train import train_epoch

@@ -4,6 +4,7 @@ No module imports itself through others."""
 
 import ast
 import unittest
+from collections import Counter
 from collections.abc import Iterator
 from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
@@ -15,7 +16,25 @@ PACKAGE = Path(rscd_nb.__file__).parent
 # "": rscd_nb itself
 LIBRARY = ("distributed", "launcher", "scripts")
 STUDY = ("data", "models", "algorithms", "training", "inference", "jobs", "benchmarks", "analysis", "reporting")
-FLOORS = ("", *LIBRARY, *STUDY, "legacy")
+FLOORS = (  # from the ground; a module has the floor of its own name, or else of its innermost package
+    "",
+    "distributed",
+    "distributed.comm",
+    "distributed.replica",
+    "distributed.engine",
+    "distributed.streaming",
+    "distributed.wrapper",
+    "distributed.data_parallel",
+    "distributed.local_sgd",
+    "distributed.methods",
+    *LIBRARY[1:],
+    "data",
+    "data.prepare",
+    "data.check",
+    *STUDY[1:],
+    "legacy",
+)
+MAX_MODULES = 27  # of a folder, including __init__.py
 BASE = ("core", "signals", "torch_patches", "methods", "released")  # what the library may import of rscd_nb itself
 KNOWN = {"released": ("config.TrainConfig",)}  # only when a script's own compression reads a key of the configuration
 REDIRECTS = ("moved_names", "moved_method", "released_names")  # import only when a program asks for an old name
@@ -80,9 +99,10 @@ def import_cycle(sources: dict[str, str]) -> list[str]:
 
 
 def floor(name: str) -> int:
-    """The place of a module's package in FLOORS."""
-    package = name.split(".")[0]
-    return FLOORS.index(package) if package in FLOORS else len(FLOORS) if package in TOP else 0
+    """The place of a module in FLOORS."""
+    if name.split(".")[0] in TOP:
+        return len(FLOORS)
+    return FLOORS.index(max((place for place in FLOORS if not place or f"{name}.".startswith(f"{place}.")), key=len))
 
 
 def without_known(name: str, targets: set[str]) -> set[str]:
@@ -95,7 +115,11 @@ class Floors(unittest.TestCase):
 
     def test_every_package_has_a_floor(self):
         written = [name for name, path in modules().items() if path.stat().st_size]  # nbdev adds empty __init__.py
-        self.assertEqual({name.rpartition(".")[0] for name in written}, set(FLOORS))
+        self.assertEqual({name.rpartition(".")[0] for name in written}, set(FLOORS) - set(written))
+
+    def test_folders_are_small(self):
+        sizes = Counter(name.rpartition(".")[0] for name in modules())
+        self.assertEqual([package for package, size in sizes.items() if size > MAX_MODULES], [], "split it by subject")
 
     def test_imports_go_down(self):
         for name, path in modules().items():

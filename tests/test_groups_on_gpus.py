@@ -13,8 +13,8 @@ from device_loops import step
 from device_training import flat
 from torch import nn
 
-from rscd_nb.distributed import workers
-from rscd_nb.distributed.link import Link
+from rscd_nb.distributed.comm import workers
+from rscd_nb.distributed.comm.link import Link
 from rscd_nb.distributed.methods import parallelize
 
 SETTINGS: dict[str, tuple[dict[str, Any], int]] = {  # the options, and a rank's own groups; 2 x 2 workers

@@ -15,11 +15,11 @@ from device_fixture import Results, why_unavailable
 from torch import Tensor, nn
 
 from rscd_nb import parallelize
-from rscd_nb.distributed.collectives import GradientMean, average_
-from rscd_nb.distributed.devices import on_device
-from rscd_nb.distributed.hierarchical import HierarchicalAllReduce
+from rscd_nb.distributed.comm.collectives import GradientMean, average_
+from rscd_nb.distributed.comm.devices import on_device
+from rscd_nb.distributed.comm.hierarchical import HierarchicalAllReduce
+from rscd_nb.distributed.comm.transport import Machine, MachineExchange
 from rscd_nb.distributed.topology import make_topology
-from rscd_nb.distributed.transport import Machine, MachineExchange
 
 WEIGHTS = 2**14
 

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from rscd_nb import parallelize
 from rscd_nb.algorithms.simulate import make_workers
 from rscd_nb.config import TrainConfig
-from rscd_nb.distributed.process_group import World
+from rscd_nb.distributed.comm.process_group import World
 from rscd_nb.scripts.final_model import FinalModels, average_replicas
 
 METHODS: dict[str, dict[str, Any]] = {

@@ -59,7 +59,7 @@ def borrowed(source: str, name: str) -> Iterator[str]:
                 yield f"{module}.{node.attr}"
 
 
-ENGINE = [f"rscd_nb.distributed.{name}" for name in ("local_replica", "engine", "data_parallel")]
+ENGINE = [f"rscd_nb.distributed.{name}" for name in ("replica.local_replica", "engine", "data_parallel")]
 
 
 def private_members(source: str) -> set[str]:

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 from rscd_nb import parallelize
 from rscd_nb.core import UserError
-from rscd_nb.distributed.link import Link
+from rscd_nb.distributed.comm.link import Link
 from rscd_nb.scripts.final_model import FinalModels
 
 METHODS: dict[str, dict[str, Any]] = {

@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from torch.nn.functional import mse_loss
 
 from rscd_nb import GossipDataParallel
-from rscd_nb.distributed.auto_schedule import Conditions, choose_schedule, for_replicas
+from rscd_nb.distributed.streaming.auto_schedule import Conditions, choose_schedule, for_replicas
 from rscd_nb.jobs.launch import run_workers
 
 ONE, SEVERAL, ALL = (1000,), (1000, 300, 100, 30), (300,) * 16  # scales of the first input columns

@@ -64,7 +64,7 @@ class LateEvents(unittest.TestCase):
         with (
             patch.dict(os.environ, RSCD_PACE=str(folder / "pace"), WORLD_SIZE="1"),
             patch.multiple("time", perf_counter=lambda: queue.now, monotonic=lambda: queue.now),
-            patch("rscd_nb.distributed.devices.record_event", lambda *_, **__: Event(queue, queue.ends[-1])),
+            patch("rscd_nb.distributed.comm.devices.record_event", lambda *_, **__: Event(queue, queue.ends[-1])),
             patch.object(TrialRecorder, "_redirect_output", lambda _: tqdm(disable=True)),
             patch.object(torch.Tensor, "backward", torch.Tensor.backward),  # restores what the recorder replaces
             self.assertRaises(SystemExit),

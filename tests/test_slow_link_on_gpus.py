@@ -24,13 +24,13 @@ from loguru import logger
 from torch import Tensor
 
 from rscd_nb import GossipDataParallel
-from rscd_nb.distributed import gloo_route, workers
-from rscd_nb.distributed.auto_schedule import Measurement
-from rscd_nb.distributed.devices import on_device, synchronize
-from rscd_nb.distributed.held_exchange import HeldExchange
-from rscd_nb.distributed.link import Link
-from rscd_nb.distributed.process_group import PeerLost
-from rscd_nb.distributed.transport import Exchange, Pending
+from rscd_nb.distributed.comm import gloo_route, workers
+from rscd_nb.distributed.comm.devices import on_device, synchronize
+from rscd_nb.distributed.comm.link import Link
+from rscd_nb.distributed.comm.process_group import PeerLost
+from rscd_nb.distributed.comm.transport import Exchange, Pending
+from rscd_nb.distributed.streaming.auto_schedule import Measurement
+from rscd_nb.distributed.streaming.held_exchange import HeldExchange
 
 FIXED: dict[str, Any] = {"sync_every": 4, "overlap": 3}
 AUTO: dict[str, Any] = {"sync_every": "auto"}

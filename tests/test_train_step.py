@@ -15,7 +15,7 @@ from rscd_nb.algorithms.simulate import make_workers
 from rscd_nb.config import TrainConfig
 from rscd_nb.core import UserError
 from rscd_nb.distributed import engine
-from rscd_nb.distributed.process_group import World, process_group
+from rscd_nb.distributed.comm.process_group import World, process_group
 from rscd_nb.jobs.launch import run_workers
 from rscd_nb.training.train import train_step
 

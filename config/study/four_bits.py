@@ -5,10 +5,10 @@ from torch import Tensor, nn
 
 from rscd_nb.algorithms.gossip import Gossip
 from rscd_nb.config import TrainConfig
-from rscd_nb.distributed.bucket import SharedMoment
+from rscd_nb.distributed.comm.process_group import World
+from rscd_nb.distributed.comm.transport import Exchange, MemoryExchange
 from rscd_nb.distributed.compression import BLOCK, Int2, WireSettings
-from rscd_nb.distributed.process_group import World
-from rscd_nb.distributed.transport import Exchange, MemoryExchange
+from rscd_nb.distributed.replica.bucket import SharedMoment
 
 
 class EarlyRounds(Gossip):

@@ -22,7 +22,7 @@ from rscd_nb.algorithms.simulate import make_workers
 from rscd_nb.benchmarks.bench import company
 from rscd_nb.benchmarks.netbench import bench_network, network_table
 from rscd_nb.config import TrainConfig
-from rscd_nb.distributed.process_group import World, process_group
+from rscd_nb.distributed.comm.process_group import World, process_group
 
 LOSSES, STEP_TIMES = Path("runs/machines_worth.csv"), Path("runs/machines_worth_step_times.csv")
 ALLREDUCE, STREAM = "All-Reduce", "streaming gossip"

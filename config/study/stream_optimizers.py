@@ -21,9 +21,9 @@ from torch.nn.functional import cross_entropy
 from torch.nn.utils import parametrize
 from torch.overrides import TorchFunctionMode
 
-from rscd_nb.distributed.options import GossipOptions
-from rscd_nb.distributed.process_group import World, process_group
-from rscd_nb.distributed.stream_engine import StreamEngine
+from rscd_nb.distributed.comm.process_group import World, process_group
+from rscd_nb.distributed.replica.options import GossipOptions
+from rscd_nb.distributed.streaming.stream_engine import StreamEngine
 from rscd_nb.models.gpt import GPT
 
 TABLE = Path("runs/stream_optimizers.csv")

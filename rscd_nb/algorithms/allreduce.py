@@ -21,16 +21,16 @@ from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDSt
 from .strategy import Parallel, average_
 from ..config import SHARED, TrainConfig
 from ..core import UserError
-from ..distributed.buffer_broadcast import restoring_buffers
+from ..distributed.comm.devices import is_gpu
+from ..distributed.comm.gradient_ranges import CALIBRATION_STEPS
+from ..distributed.comm.hierarchical import HierarchicalAllReduce, register_hierarchical, round_with_feedback
+from ..distributed.comm.process_group import World, gather, keep_group
+from ..distributed.comm.transport import Machine, count_machines, count_workers, equal_machines, whereabouts
 from ..distributed.compression import BLOCK, WIRES, Quantized, Wire, in_memory_order, lay_out
-from ..distributed.devices import is_gpu
-from ..distributed.gradient_ranges import CALIBRATION_STEPS
-from ..distributed.hierarchical import HierarchicalAllReduce, register_hierarchical, round_with_feedback
 from ..distributed.methods import HIERARCHICAL_BUCKET_MB, register_powersgd
 from ..distributed.methods import powersgd_bytes as powersgd_bytes
 from ..distributed.methods import ring_factor as ring_factor
-from ..distributed.process_group import World, gather, keep_group
-from ..distributed.transport import Machine, count_machines, count_workers, equal_machines, whereabouts
+from ..distributed.wrapper.buffer_broadcast import restoring_buffers
 from ..models.model import empty_batch
 
 BUCKET_MB = 25  # of DDP and decent-dp by default, MiB

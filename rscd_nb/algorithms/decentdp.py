@@ -18,7 +18,7 @@ from .allreduce import BUCKET_MB, ring_factor
 from .strategy import Parallel
 from ..config import TrainConfig
 from ..core import UserError
-from ..distributed.process_group import World, message_timeout
+from ..distributed.comm.process_group import World, message_timeout
 from ..distributed.topology import Topology, make_topology
 from ..torch_patches import new_groups_wait
 

@@ -10,10 +10,10 @@ from .allreduce import ROUNDED
 from .gossip import Gossip
 from ..config import TrainConfig
 from ..core import UserError
+from ..distributed.comm.transport import count_machines
 from ..distributed.local_sgd import DiLoCoEngine
-from ..distributed.options import GossipOptions
+from ..distributed.replica.options import GossipOptions
 from ..distributed.topology import Topology, make_topology
-from ..distributed.transport import count_machines
 
 # %% ../../nbs/algorithms/diloco.ipynb #3552c754
 class DiLoCo(Gossip):

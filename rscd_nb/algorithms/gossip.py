@@ -19,18 +19,18 @@ from torch.profiler import record_function
 from .strategy import Parallel
 from ..config import SHARED, TrainConfig
 from ..core import UserError, is_own
-from ..distributed.bucket import GossipBucket, SharedMoment, check_compression
-from ..distributed.buffer_broadcast import restoring_buffers
-from ..distributed.collectives import GradientMean, average_
+from ..distributed.comm.collectives import GradientMean, average_
+from ..distributed.comm.process_group import World, workers_may_change
+from ..distributed.comm.transport import Exchange, MemoryExchange, count_machines
 from ..distributed.compression import find_wire
 from ..distributed.engine import GossipEngine
 from ..distributed.methods import ring_factor
-from ..distributed.options import GossipOptions
-from ..distributed.process_group import World, workers_may_change
-from ..distributed.stream_engine import StreamEngine
-from ..distributed.stream_mean import stream_means
+from ..distributed.replica.bucket import GossipBucket, SharedMoment, check_compression
+from ..distributed.replica.options import GossipOptions
+from ..distributed.streaming.stream_engine import StreamEngine
+from ..distributed.streaming.stream_mean import stream_means
 from ..distributed.topology import Topology, make_topology
-from ..distributed.transport import Exchange, MemoryExchange, count_machines
+from ..distributed.wrapper.buffer_broadcast import restoring_buffers
 from ..models.model import empty_batch
 from ..models.optim import SharedAdam
 

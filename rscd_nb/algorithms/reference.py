@@ -17,8 +17,8 @@ from torch.nn.functional import cross_entropy
 from torch.optim import Optimizer
 
 from ..config import SHARED, TrainConfig
+from ..distributed.comm.gradient_ranges import GradientRanges
 from ..distributed.compression import find_wire, group_seed, in_memory_order, lay_out
-from ..distributed.gradient_ranges import GradientRanges
 from ..distributed.topology import Topology
 from ..models.optim import SharedAdam
 from ..models.resnet50 import make_optimizer, make_scheduler, no_decay

@@ -15,11 +15,11 @@ from .gossip import Gossip
 from .strategy import Parallel
 from ..config import TrainConfig
 from ..core import UserError, find
+from ..distributed.comm.process_group import World, gather
+from ..distributed.comm.transport import count_machines, count_workers, whereabouts
 from ..distributed.compression import find_wire
-from ..distributed.options import rounds_for
-from ..distributed.process_group import World, gather
+from ..distributed.replica.options import rounds_for
 from ..distributed.topology import TOPOLOGIES
-from ..distributed.transport import count_machines, count_workers, whereabouts
 
 STRATEGIES: dict[str, type[Parallel]] = {
     "allreduce": AllReduce,

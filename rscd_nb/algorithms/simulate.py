@@ -23,13 +23,13 @@ from .registry import find_strategy, make_parallel, resolve_rounds
 from .strategy import Parallel, copy_of
 from ..config import TrainConfig
 from ..core import UserError
-from ..distributed.buffer_broadcast import copy_buffers, drifting_buffers, overwrite, running_statistics
-from ..distributed.buffers import running_norms
+from ..distributed.comm.devices import is_gpu
+from ..distributed.comm.hierarchical import SimulatedHierarchy
+from ..distributed.comm.process_group import World
+from ..distributed.comm.transport import equal_machines
 from ..distributed.compression import find_wire, lay_out
-from ..distributed.devices import is_gpu
-from ..distributed.hierarchical import SimulatedHierarchy
-from ..distributed.process_group import World
-from ..distributed.transport import equal_machines
+from ..distributed.wrapper.buffer_broadcast import copy_buffers, drifting_buffers, overwrite, running_statistics
+from ..distributed.wrapper.buffers import running_norms
 from ..models.loss import Criterion
 
 # %% ../../nbs/algorithms/simulate.ipynb #36b897cc

@@ -24,7 +24,14 @@ from torch.utils._pytree import tree_leaves
 from .gradients import EarlyUpdates, GradientScale, GradientWatch
 from ..config import TrainConfig
 from ..core import UserError
-from rscd_nb.distributed.buffer_broadcast import (
+from ..distributed.comm.collectives import ConsensusSample as ConsensusSample
+from ..distributed.comm.collectives import average_, local_mean
+from ..distributed.comm.collectives import consensus_distance as consensus_distance
+from ..distributed.comm.devices import is_gpu
+from ..distributed.comm.process_group import World, note_progress, workers_may_change
+from ..distributed.comm.replicas import differing
+from ..distributed.compression import in_memory_order
+from rscd_nb.distributed.wrapper.buffer_broadcast import (
     BroadcastSchedule,
     averaged_keys,
     broadcast_together,
@@ -34,14 +41,7 @@ from rscd_nb.distributed.buffer_broadcast import (
     other_buffers,
     restoring_buffers,
 )
-from ..distributed.buffers import measure_statistics, running_norms
-from ..distributed.collectives import ConsensusSample as ConsensusSample
-from ..distributed.collectives import average_, local_mean
-from ..distributed.collectives import consensus_distance as consensus_distance
-from ..distributed.compression import in_memory_order
-from ..distributed.devices import is_gpu
-from ..distributed.process_group import World, note_progress, workers_may_change
-from ..distributed.replicas import differing
+from ..distributed.wrapper.buffers import measure_statistics, running_norms
 from ..models.loss import Criterion, cross_entropy_of
 from ..models.resnet50 import make_optimizer, make_scheduler, no_decay
 from ..released import Renamed

@@ -29,14 +29,14 @@ from .steps import clock, set_up, slowest, time_steps
 from ..launcher.cluster import Cluster
 from ..config import TrainConfig, load_config, sized
 from ..core import UserError, check_folder, expand
-from ..distributed.transport import swap
+from ..distributed.comm.transport import swap
 from ..jobs.launch import RunFailed, environment_with, check_gpus, run_workers
 from ..methods import colour_of_label, own_name
 from ..models.resnet50 import find_model, make_model
 from ..jobs.processes import start_forkserver
 from ..algorithms.registry import check_strategy
 from ..training.train import check_batch, check_shapes
-from ..distributed.process_group import World, pick_device, process_group
+from ..distributed.comm.process_group import World, pick_device, process_group
 
 # %% ../../nbs/benchmarks/66_clusterbench.ipynb #40c52325
 TIMED = ("DDP", "DDP bf16", "DDP PowerSGD 4", "local SGD 4", "DiLoCo int4 16", "decent-dp one-peer-exp", "Gossip fp32", "Gossip int2", "Gossip int2 ATC")

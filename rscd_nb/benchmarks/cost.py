@@ -17,7 +17,7 @@ import torch
 
 from ..algorithms.allreduce import BUCKET_MB, FIRST_MB, ROUNDED, powersgd_bytes, ring_factor
 from ..distributed.methods import HIERARCHICAL_BUCKET_MB
-from ..distributed.options import rounds_for
+from ..distributed.replica.options import rounds_for
 from ..config import SHARED, TrainConfig
 from ..core import UserError, is_own
 from ..methods import display_names, line_styles

@@ -79,7 +79,7 @@ def _worker(
     from loguru import logger
     from tqdm import tqdm
 
-    from rscd_nb.distributed.process_group import World, process_group
+    from rscd_nb.distributed.comm.process_group import World, process_group
 
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # a terminal's Ctrl-C reaches this process, too; the launcher ends it
     torch.set_num_threads(1)

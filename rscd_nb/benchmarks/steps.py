@@ -26,12 +26,12 @@ from ..algorithms.strategy import Parallel
 from .sleeping import SleepingModel
 from ..config import TrainConfig
 from ..core import UserError, cores
+from ..distributed.comm.devices import is_gpu, record_event
+from ..distributed.comm.hierarchical import segment_size
+from ..distributed.comm.process_group import World, keep_group
 from ..distributed.data_parallel import GossipDataParallel
-from ..distributed.devices import is_gpu, record_event
-from ..distributed.hierarchical import segment_size
 from ..distributed.methods import HIERARCHICAL_BUCKET_MB, ddp_arguments, use_hierarchical
-from ..distributed.options import rounds_for
-from ..distributed.process_group import World, keep_group
+from ..distributed.replica.options import rounds_for
 from ..models.resnet50 import make_model
 from ..training.train import check_shapes, check_training
 

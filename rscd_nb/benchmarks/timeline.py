@@ -184,7 +184,7 @@ def _worker(net: Network, mbit: float | None, methods: dict, base: dict, steps: 
     from loguru import logger
     from tqdm import tqdm
 
-    from rscd_nb.distributed.process_group import World, process_group
+    from rscd_nb.distributed.comm.process_group import World, process_group
 
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # a terminal's Ctrl-C reaches this process, too; the launcher ends it
     torch.set_num_threads(1)

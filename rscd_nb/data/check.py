@@ -24,12 +24,12 @@ from PIL import Image
 
 from ..core import UserError, check_folder, write_atomic
 from .archives import Item, archives_in, content_of, packed_manifest
-from .class_folders import Changes, changes_since_split
+from .prepare.class_folders import Changes, changes_since_split
 from .dataset import FLAT, NAMES, SPLITS, RoadData, data_set_of, facts_of, flat_splits, for_all_files, manifest, said_of_all, said_of_aside, split_folders, visible_entries
 from .pipeline import read_dataset
 from .images import ALPHA, DAMAGED, LARGEST, SIXTEEN_BITS, SIZE
 from .layouts import not_a_folder, parquet_files
-from .parquet import write_folders
+from .prepare.parquet import write_folders
 from .partition import shortened
 from .image_formats import eight_bits, open_picture
 from .rscd import is_rscd, label_of

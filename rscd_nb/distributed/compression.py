@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache, cached_property
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 import torch
@@ -58,6 +58,48 @@ def lay_out(params: Sequence[Tensor]) -> tuple[list[Piece], int]:
 def in_memory_order(p: Tensor) -> Tensor:
     "View a dense tensor, such as a channels-last one, as a flat tensor in memory order."
     return p.detach().as_strided((p.numel(),), (1,))
+
+# %% ../../nbs/distributed/compression.ipynb #5a1c07e2
+def dense_stride(t: Tensor) -> tuple[int, ...]:
+    "Strides of a tensor, or of its copy if it was cut from a larger tensor and has gaps."
+    return torch.empty_like(t, device="meta").stride()
+
+
+class FlatBucket:
+    "Parameters whose weights or gradients travel in one flat tensor."
+
+    def __init__(
+        self,
+        params: list[Tensor],
+        starts: list[int],  # each parameter's offset in the flat tensor
+    ) -> None:
+        self.params, self._starts = params, starts
+        self._shapes, self._strides = [p.shape for p in params], [dense_stride(p) for p in params]
+
+    def views(self, flat: Tensor) -> list[Tensor]:
+        "Return one view of `flat` for each parameter, with its shape and the strides of the bucket's layout."
+        places = zip(self._starts, self._shapes, self._strides)
+        return [flat[start : start + shape.numel()].as_strided(shape, strides) for start, shape, strides in places]
+
+# %% ../../nbs/distributed/compression.ipynb #5a1c07e4
+_Item = TypeVar("_Item")
+
+
+def split_by_size(
+    items: Sequence[_Item],
+    size_of: Callable[[_Item], int],  # bytes
+    limit_mb: float,  # MiB
+) -> list[list[_Item]]:
+    "Divide items into runs that end once they hold `limit_mb` MiB."
+    runs: list[list[_Item]] = [[]]
+    size = 0
+    for item in items:
+        if size >= limit_mb * 2**20:
+            runs.append([])
+            size = 0
+        runs[-1].append(item)
+        size += size_of(item)
+    return runs
 
 # %% ../../nbs/distributed/compression.ipynb #72f0eb9b
 CHUNK = 2**18  # weights that a CPU works on at a time: intermediate results stay in its cache

@@ -25,20 +25,20 @@ from torch import nn
 from torch.distributed.algorithms.join import Join, JoinHook
 
 from ..core import UserError
-from .bucket import GossipBucket, describe_layouts
-from .collectives import consensus_distance as distance_to_mean
-from .ddp_interface import DDPInterface, original_ddp, take_attributes
-from .devices import is_gpu, synchronize
+from .comm.collectives import consensus_distance as distance_to_mean
+from .comm.devices import is_gpu, synchronize
+from .comm.process_group import keep_freed_memory
+from .comm.replicas import differing, shared_buffers, shared_parameters
+from .comm.transport import Pending, whereabouts
+from .comm.workers import Workers
 from .engine import GossipEngine
-from .loop_monitor import LoopMonitor, WithoutBatches
-from .options import GossipOptions, check_ddp_arguments, check_module
-from .options import default_topology as default_topology
-from .process_group import keep_freed_memory
-from .replicas import differing, shared_buffers, shared_parameters
-from .stream_engine import StreamEngine
+from .replica.bucket import GossipBucket, describe_layouts
+from .replica.options import GossipOptions, check_ddp_arguments, check_module
+from .replica.options import default_topology as default_topology
+from .streaming.stream_engine import StreamEngine
 from .topology import Topology
-from .transport import Pending, whereabouts
-from .workers import Workers
+from .wrapper.ddp_interface import DDPInterface, original_ddp, take_attributes
+from .wrapper.loop_monitor import LoopMonitor, WithoutBatches
 from ..torch_patches import move_inputs
 
 # Exchanges have a communicator of their own beside the script's: NCCL may lock up, unless it starts their kernels in

@@ -12,12 +12,12 @@ from contextlib import AbstractContextManager
 import torch
 from torch import Tensor
 
-from rscd_nb.distributed.bucket import GossipBucket
+from rscd_nb.distributed.comm.transport import Exchange, MemoryExchange
 from rscd_nb.distributed.compression import Wire, chunks, in_chunks
-from rscd_nb.distributed.local_replica import LocalReplica
-from rscd_nb.distributed.schedule import Schedule
+from rscd_nb.distributed.replica.bucket import GossipBucket
+from rscd_nb.distributed.replica.local_replica import LocalReplica
+from rscd_nb.distributed.replica.schedule import Schedule
 from rscd_nb.distributed.topology import Topology
-from rscd_nb.distributed.transport import Exchange, MemoryExchange
 
 # %% ../../nbs/distributed/engine.ipynb #e172264f
 def send_weights(

@@ -14,11 +14,11 @@ import torch
 from torch import Tensor, nn
 
 from ..core import UserError
-from .bucket import GossipBucket, fill_buckets
 from .compression import Wire, encode_change, in_chunks
 from .data_parallel import GossipDataParallel
 from .engine import GossipEngine, outer_step
-from .options import GossipOptions
+from .replica.bucket import GossipBucket, fill_buckets
+from .replica.options import GossipOptions
 
 # %% ../../nbs/distributed/local_sgd.ipynb #3a2162c6
 class DiLoCoEngine(GossipEngine):

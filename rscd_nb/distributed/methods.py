@@ -19,17 +19,17 @@ from torch.futures import Future
 from torch.nn.parallel import DistributedDataParallel
 
 from ..core import UserError
+from .comm.devices import fork_rng, on_device, record_stream
+from .comm.gradient_ranges import LONG_CALIBRATION
+from .comm.hierarchical import register_hierarchical
+from .comm.process_group import gather, keep_group
+from .comm.replicas import shared_parameters, skip_equal_tensors, trained_parameters
+from .comm.transport import Machine, count_workers, whereabouts
 from .data_parallel import GossipDataParallel
-from .ddp_interface import TorchDDP
-from .devices import fork_rng, on_device, record_stream
-from .gradient_ranges import LONG_CALIBRATION
-from .hierarchical import register_hierarchical
 from .local_sgd import ONLY_GOSSIP, DiLoCoDataParallel, refuse_options
 from .local_sgd import DiLoCoEngine as DiLoCoEngine
-from .options import check_count, check_takes_rank
-from .process_group import gather, keep_group
-from .replicas import shared_parameters, skip_equal_tensors, trained_parameters
-from .transport import Machine, count_workers, whereabouts
+from .replica.options import check_count, check_takes_rank
+from .wrapper.ddp_interface import TorchDDP
 from ..methods import METHODS as _TABLE
 from ..methods import OTHER_NAMES
 from ..torch_patches import loss_scale, timeout_of, watch_scalers, with_orthogonalize, without_gpu

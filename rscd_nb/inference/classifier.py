@@ -38,7 +38,7 @@ from rscd_nb.data.loader import (
     centre_window,
     loader_class,
 )
-from ..distributed.process_group import pick_device
+from ..distributed.comm.process_group import pick_device
 from ..training.checkpoint import load_model
 from ..training.outliers import is_outlier, traits_of
 

@@ -196,7 +196,7 @@ def launch(
     "Run an experiment with several workers. A finished run is not run again, an interrupted one goes on."
     if not start:
         start_forkserver()  # it imports while this process does, and looks at the data
-    from rscd_nb.distributed.process_group import pick_device
+    from rscd_nb.distributed.comm.process_group import pick_device
     from rscd_nb.training.checkpoint import images_of
     from rscd_nb.training.own_files import forget_edited_modules
     from rscd_nb.training.same_run import check_same_run

@@ -15,8 +15,8 @@ from loguru import logger
 from ..config import Config, TrainConfig
 from ..core import UserError
 from ..data.pipeline import read_dataset
+from ..distributed.comm.transport import check_unlike
 from ..distributed.topology import make_topology
-from ..distributed.transport import check_unlike
 from .run_names import run_id
 from ..launcher import connection, job_spec
 from ..launcher.agent import environment_with

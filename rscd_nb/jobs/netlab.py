@@ -318,7 +318,7 @@ def train_in_network(
     restarts: int = 3,  # as for `launch`
 ) -> Path:  # the run folder; raises UserError or RunFailed
     "`launch`, with every worker, or the workers of every node, in a namespace of their own."
-    from rscd_nb.distributed.process_group import pick_device
+    from rscd_nb.distributed.comm.process_group import pick_device
 
     mbit, latency = parse_network(rate)
     if pick_device(cfg.train.device).type != "cpu":

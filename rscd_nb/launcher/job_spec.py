@@ -19,9 +19,9 @@ from pathlib import Path
 from typing import Any
 
 from ..core import UserError
-from ..distributed.devices import gpu_count, nccl_version
+from ..distributed.comm.devices import gpu_count, nccl_version
+from ..distributed.comm.transport import check_unlike
 from ..distributed.topology import make_topology
-from ..distributed.transport import check_unlike
 from .connection import place_name
 from .wsl import wsl_networking
 

@@ -17,7 +17,7 @@ from typing import Any
 import torch
 
 from ..core import read_json
-from ..distributed.devices import StepTimer, gpu_in_use
+from ..distributed.comm.devices import StepTimer, gpu_in_use
 
 # %% ../../nbs/launcher/progress.ipynb #0ddb3fbf
 _INTERVAL = 0.5  # seconds between two notes

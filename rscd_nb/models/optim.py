@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from torch.optim import SGD, Adam, AdamW, Optimizer
 
 from ..config import SHARED, TrainConfig
-from ..distributed.devices import is_gpu
+from ..distributed.comm.devices import is_gpu
 from .global_adam import GlobalAdam
 from ..released import moved_names
 from ..torch_patches import skip_graph_check

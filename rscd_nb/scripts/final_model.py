@@ -21,9 +21,9 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from ..core import replacing, writing
-from ..distributed.buffer_broadcast import averaged_keys
-from ..distributed.devices import on_device
-from ..distributed.process_group import gather
+from ..distributed.comm.devices import on_device
+from ..distributed.comm.process_group import gather
+from ..distributed.wrapper.buffer_broadcast import averaged_keys
 from .traffic import gossip_of
 
 # %% ../../nbs/scripts/final_model.ipynb #ac848890

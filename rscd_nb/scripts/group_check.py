@@ -16,9 +16,9 @@ import torch.distributed as dist
 from torch import nn
 
 from rscd_nb.core import UserError
-from rscd_nb.distributed.devices import connects_eagerly
-from rscd_nb.distributed.process_group import PeerLost
-from rscd_nb.distributed.transport import backend_for
+from rscd_nb.distributed.comm.devices import connects_eagerly
+from rscd_nb.distributed.comm.process_group import PeerLost
+from rscd_nb.distributed.comm.transport import backend_for
 
 # %% ../../nbs/scripts/group_check.ipynb #8b81d20a
 def init_without_nccl(

@@ -21,9 +21,9 @@ from torch.nn.parallel import DistributedDataParallel
 
 import rscd_nb
 from ..core import UserError
-from ..distributed.ddp_interface import original_ddp, picklable, take_attributes
-from ..distributed.lightning_stop import stop_without_broadcast
 from ..distributed.methods import ddp_arguments, parallelize, use_method
+from ..distributed.wrapper.ddp_interface import original_ddp, picklable, take_attributes
+from ..distributed.wrapper.lightning_stop import stop_without_broadcast
 from ..torch_patches import replace_ddp_members, wrap_ddp_init
 
 # %% ../../nbs/scripts/patch_ddp.ipynb #45da8a2f

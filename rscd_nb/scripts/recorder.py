@@ -25,9 +25,9 @@ from torch.utils.hooks import RemovableHandle
 from tqdm import tqdm
 
 from ..core import read_json
-from ..distributed.devices import StepTimer
-from ..distributed.transport import backend_for, swap
-from ..distributed.workers import Workers
+from ..distributed.comm.devices import StepTimer
+from ..distributed.comm.transport import backend_for, swap
+from ..distributed.comm.workers import Workers
 from .file_changes import guard_this_process, mark_training_start
 from ..torch_patches import wrap_losses
 

@@ -22,9 +22,9 @@ from typing import Any
 from loguru import logger
 
 from ..core import UserError, check_folder, is_own
-from ..distributed.devices import gpu_count
+from ..distributed.comm.devices import gpu_count
+from ..distributed.comm.process_group import CLOSED
 from ..distributed.methods import METHODS, check_auto, find_method
-from ..distributed.process_group import CLOSED
 from ..launcher.agent import environment_with, error_in, how_it_ended, run_agent, threads_each
 from ..launcher.cluster import Cluster
 from ..launcher.outcome import Interrupted, RunFailed, WorkerDied

@@ -19,8 +19,8 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from ..distributed.data_parallel import GossipDataParallel
-from ..distributed.ddp_interface import TorchDDP
 from ..distributed.methods import METHODS, ring_factor
+from ..distributed.wrapper.ddp_interface import TorchDDP
 from ..torch_patches import caller_of_collective, wrap_collective, wrap_ddp_post_forward
 
 # %% ../../nbs/scripts/traffic.ipynb #90ad87fb

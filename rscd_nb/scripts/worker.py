@@ -31,12 +31,12 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from ..core import UserError, die_with_parent, fast_imports, write_atomic
+from ..distributed.comm.devices import StepTimer, gpu_in_use, is_gpu, on_device
+from ..distributed.comm.gradient_ranges import GradientRanges
+from ..distributed.comm.process_group import PeerLost, gather
+from ..distributed.comm.replicas import skip_equal_tensors
 from ..distributed.data_parallel import GossipDataParallel
-from ..distributed.ddp_interface import TorchDDP
-from ..distributed.devices import StepTimer, gpu_in_use, is_gpu, on_device
-from ..distributed.gradient_ranges import GradientRanges
-from ..distributed.process_group import PeerLost, gather
-from ..distributed.replicas import skip_equal_tensors
+from ..distributed.wrapper.ddp_interface import TorchDDP
 from ..launcher.progress import Pace
 from .final_model import FinalModels
 from .group_check import init_alone, init_without_nccl, wrap_without_nccl

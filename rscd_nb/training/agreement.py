@@ -13,7 +13,7 @@ import torch
 import torch.distributed as dist
 
 from ..core import UserError
-from ..distributed.process_group import World, raise_on_all_ranks, split_timeout
+from ..distributed.comm.process_group import World, raise_on_all_ranks, split_timeout
 
 # %% ../../nbs/training/agreement.ipynb #7ac325ca
 class StopRequest:

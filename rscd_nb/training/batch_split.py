@@ -20,8 +20,8 @@ from torch.nn.functional import cross_entropy
 from ..algorithms.strategy import Parallel
 from ..config import TrainConfig
 from ..core import UserError
-from ..distributed.devices import fork_rng, synchronize
-from ..distributed.process_group import gather
+from ..distributed.comm.devices import fork_rng, synchronize
+from ..distributed.comm.process_group import gather
 from .checkpoint import topology_groups
 from .rejoin import who_trains
 

@@ -24,7 +24,7 @@ from ..config import Config, TrainConfig
 from ..core import UserError, read_json, replacing, writing
 from ..models.resnet50 import make_model
 from ..algorithms.strategy import Parallel
-from ..distributed.process_group import raise_on_all_ranks
+from ..distributed.comm.process_group import raise_on_all_ranks
 from .run_code import changes_in_words, current_edits, stored_edits
 
 # %% ../../nbs/training/42_checkpoint.ipynb #4c4c7b55

@@ -28,7 +28,7 @@ from ..data.loader import loader_class, reshuffles, steps_per_epoch
 from ..data.memory import check_images_fit, memory_for
 from ..data.pipeline import partition, read_dataset
 from ..data.preload import preload
-from ..distributed.process_group import gather, pick_device
+from ..distributed.comm.process_group import gather, pick_device
 from ..edits import edit_error, is_edited
 from ..models.resnet50 import find_model, make_model, resnet50
 from ..models.weights import load_weights

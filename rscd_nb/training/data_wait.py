@@ -11,7 +11,7 @@ from typing import TypeVar
 
 import torch
 
-from ..distributed.devices import StepTimer
+from ..distributed.comm.devices import StepTimer
 from .pauses import pause_watch
 
 # %% ../../nbs/training/data_wait.ipynb #b31e89bc

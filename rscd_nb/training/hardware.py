@@ -14,7 +14,7 @@ from pathlib import Path
 
 import torch
 
-from ..distributed.process_group import World, gather
+from ..distributed.comm.process_group import World, gather
 from .cpu_load import LoadMeter, is_disturbed
 
 # %% ../../nbs/training/hardware.ipynb #2a6cb7e3

@@ -20,7 +20,7 @@ from ..data.dataset import RoadData
 from ..data.loader import Loader, epoch_order, eval_loader, train_loader
 from ..data.memory import MemoryLoader
 from ..data.partition import in_parts
-from ..distributed.process_group import World, raise_on_all_ranks
+from ..distributed.comm.process_group import World, raise_on_all_ranks
 from .checks import Plan
 
 # %% ../../nbs/training/loaders.ipynb #17cc3633

@@ -18,9 +18,9 @@ from loguru import logger
 
 from ..algorithms.strategy import Parallel
 from ..core import UserError, read_jsonl, write_atomic, writing
-from ..distributed.buffer_broadcast import averaged_keys
-from ..distributed.process_group import World, gather, note_progress, raise_on_all_ranks
-from ..distributed.transport import count_workers, whereabouts
+from ..distributed.comm.process_group import World, gather, note_progress, raise_on_all_ranks
+from ..distributed.comm.transport import count_workers, whereabouts
+from ..distributed.wrapper.buffer_broadcast import averaged_keys
 from .checkpoint import checkpoints_in, read_state, restore, topology_groups
 
 # %% ../../nbs/training/rejoin.ipynb #957edb78

@@ -13,7 +13,7 @@ from pathlib import Path
 from ..algorithms.strategy import Parallel
 from ..core import UserError
 from ..data.dataset import RoadData
-from ..distributed.process_group import workers_may_change
+from ..distributed.comm.process_group import workers_may_change
 from .checkpoint import load_checkpoint, tidy_checkpoints
 from .hardware import HardwareUse
 from .progress import Progress

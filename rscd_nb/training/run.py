@@ -22,7 +22,7 @@ from ..algorithms.strategy import Parallel
 from ..config import Config, save_config
 from ..core import Stopped, UserError, die_with_parent, writing
 from ..data.partition import save_partition
-from ..distributed.process_group import World, gather, process_group, raise_on_all_ranks
+from ..distributed.comm.process_group import World, gather, process_group, raise_on_all_ranks
 from ..models.resnet50 import make_model
 from ..models.weights import load_weights
 from .checkpoint import images_of, load_scored

@@ -20,7 +20,7 @@ from ..config import Config
 from ..data.loader import loader_class
 from ..data.partition import shares
 from ..data.synthetic import recipe_of
-from ..distributed.process_group import World
+from ..distributed.comm.process_group import World
 from ..distributed.topology import Topology
 from ..models.resnet50 import make_model
 from .checks import Plan, allows_uneven_batches

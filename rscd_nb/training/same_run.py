@@ -15,7 +15,7 @@ from loguru import logger
 
 from ..config import Config, read_config
 from ..core import UserError, read_json
-from ..distributed.process_group import workers_may_change
+from ..distributed.comm.process_group import workers_may_change
 from .checkpoint import images_of
 from .checks import Plan
 from .metrics import how_to_mend

@@ -17,8 +17,8 @@ from torch import Tensor
 
 from ..algorithms.strategy import ConsensusSample, Parallel
 from ..core import UserError
-from ..distributed.devices import synchronize
-from ..distributed.process_group import raise_on_all_ranks
+from ..distributed.comm.devices import synchronize
+from ..distributed.comm.process_group import raise_on_all_ranks
 from .agreement import Trouble
 from .data_wait import DataWait
 from .pauses import Stopwatch

@@ -31,7 +31,7 @@ import rscd_nb
 from ..config import Config
 from ..console import log_stream, log_to_console
 from ..core import UserError, read_jsonl, write_atomic, writing
-from ..distributed.process_group import World
+from ..distributed.comm.process_group import World
 from ..launcher.progress import Pace
 from .hardware import processor_name
 from .run_code import current_edits, source_digest

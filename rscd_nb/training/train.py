@@ -19,7 +19,7 @@ from ..algorithms.strategy import Parallel
 from ..config import Config
 from ..core import UserError
 from ..data.loader import Loader
-from ..distributed.process_group import note_progress
+from ..distributed.comm.process_group import note_progress
 from ..edits import editable
 from .agreement import StopRequest as StopRequest
 from .agreement import Trouble as Trouble

@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from ..algorithms.strategy import Parallel, fix_batchnorm
 from ..core import UserError
 from ..data.pipeline import partition
-from ..distributed.process_group import raise_on_all_ranks
+from ..distributed.comm.process_group import raise_on_all_ranks
 from ..models.loss import make_criteria
 from ..models.resnet50 import make_model
 from ..released import moved_method

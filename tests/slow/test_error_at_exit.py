@@ -25,12 +25,12 @@ def fail(kind: str, rank: int, folder: Path) -> None:
     import torch.distributed as dist
 
     from rscd_nb import GossipDataParallel
-    from rscd_nb.distributed.link import Link
+    from rscd_nb.distributed.comm.link import Link
 
     device, backend = (pretend_gpu.install(), pretend_nccl.install()) if kind == "pretend" else (kind, "gloo")
     dist.init_process_group(backend, store=dist.FileStore(str(folder / "store"), 2), rank=rank, world_size=2)
     options: dict[str, Any] = {"sync_every": "auto"} if kind == "cpu" else {"sync_every": 8, "overlap": 4}
-    with patch("rscd_nb.distributed.workers.measure_link", return_value=Link(1e6, 1.0)):
+    with patch("rscd_nb.distributed.comm.workers.measure_link", return_value=Link(1e6, 1.0)):
         model = GossipDataParallel(torch.nn.Linear(256, 256).to(device), **options)
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     for step in range(STEPS):
