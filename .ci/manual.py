@@ -11,6 +11,7 @@ import re
 import shlex
 import sys
 import tomllib
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -25,6 +26,7 @@ from rscd_nb.cli import app  # noqa: E402
 from rscd_nb.config import DataConfig, TrainConfig, load_config  # noqa: E402
 from rscd_nb.core import UserError, rate_name  # noqa: E402
 
+PAGES = (*sorted((ROOT / "docs").glob("*.md")), ROOT / "reports/records/bench/README.md")
 COMMANDS = typer.main.get_command(app)
 UsageError: Any = typer.BadParameter.__bases__[0]  # of the click that typer brings
 
@@ -84,20 +86,30 @@ def parameter_line(parameter: Any) -> str:
     return f"- {name}: {said}{note}"
 
 
-def command_text(name: str, command: Any) -> str:
-    """A command's section."""
+def option_lines(command: Any) -> dict[str, Any]:
+    """A command's arguments and options, by their items in a list."""
+    return {parameter_line(parameter): parameter for parameter in command.params if parameter.name != "help"}
+
+
+def command_text(name: str, command: Any, common: Sequence[str]) -> str:
+    """A command's section, which only names the common options."""
     said, *examples = re.split(r"\n*\s*\bExamples?:\s*", inspect.cleandoc(command.help or ""), maxsplit=1)
     lines = [line.strip() for line in "".join(examples).splitlines() if line.strip()]
-    options = "\n".join(parameter_line(parameter) for parameter in command.params if parameter.name != "help")
-    parts = [f"## {name}", " ".join(said.split()), "```sh\n" + "\n".join(lines) + "\n```" if lines else "", options]
-    return "\n\n".join(filter(None, parts))
+    options = [line for line in option_lines(command) if line not in common]
+    if shared := [code(parameter.opts[0]) for line, parameter in option_lines(command).items() if line in common]:
+        options.append(f"- [Common](#common-options): {', '.join(shared)}.")
+    example = "```sh\n" + "\n".join(lines) + "\n```" if lines else ""
+    return "\n\n".join(filter(None, [f"## {name}", " ".join(said.split()), example, "\n".join(options)]))
 
 
 def commands() -> str:
-    """All commands, after a line of links to them."""
+    """All commands, after a line of links to them. An option that three of them share is described once."""
     found = dict(walk(COMMANDS, "rscd"))
     links = ", ".join(f"[{name.removeprefix('rscd ')}](#{name.replace(' ', '-')})" for name in found)
-    return "\n\n".join([f"Commands: {links}.", *(command_text(*item) for item in found.items())])
+    counts = Counter(line for command in found.values() for line in option_lines(command))
+    common = [line for line, count in counts.items() if count >= 3 and line.startswith("- `--")]
+    sections = [command_text(name, command, common) for name, command in found.items()]
+    return "\n\n".join([f"Commands: {links}.", *sections, "## Common options", "\n".join(common)])
 
 
 # Configuration
@@ -188,124 +200,9 @@ def scripts() -> str:
     return table(("script", "nodes", "workers per node", "GPUs per node", "time limit"), rows)
 
 
-SCRIPT = "GossipDataParallel int2"  # its benches have a table of their own
-STEPS = {  # methods of network benches, as the table of steps calls them
-    "compute only": "compute only",
-    "DDP": "All-Reduce",
-    "DDP PowerSGD 4": "PowerSGD",
-    "Gossip int2": "gossip, `awc`",
-    "Gossip int2 ATC": "gossip, `atc`",
-}
-
-
 def bench_records() -> dict[str, dict[str, Any]]:
     """The committed records of benches, by name."""
     return {path.stem: json.loads(path.read_text()) for path in sorted((ROOT / "reports/records/bench").glob("*.json"))}
-
-
-def steps() -> str:
-    """Seconds a step at each setting of the network benches; of two with one setting the longer counts."""
-    from rscd_nb.benchmarks.netbench import network_table
-
-    benches = [record for record in bench_records().values() if record["kind"] == "bench-network"]
-    networks = [record for record in benches if SCRIPT not in record["methods"] and "machines" not in record]
-    rows: dict[tuple[str, ...], tuple[str, ...]] = {}
-    for record in sorted(networks, key=lambda record: -max(row["block"] for row in record["rows"])):
-        late = f", {record['straggle']:g} s straggler" if record["straggle"] else ""
-        timed = network_table(record)
-        for mbit in map(float, timed["mbit"].unique()):
-            mine = timed[timed["mbit"] == mbit]
-            seconds = dict(zip(mine["method"], mine["seconds"], strict=True))
-            setting = (f"{record['model']}, {record['crop']} px", f"{record['workers']}{late}", rate_name(mbit))
-            rows.setdefault(setting, tuple(f"{seconds[name]:.2f}" if name in seconds else "" for name in STEPS))
-    timed_ones = [k for k in range(len(STEPS)) if any(cells[k] for cells in rows.values())]
-    names = [list(STEPS.values())[k] for k in timed_ones]
-    lines = [(*setting, *(cells[k] for k in timed_ones)) for setting, cells in rows.items()]
-    return table(("model", "workers", "bandwidth", *names), lines)
-
-
-IN_SCRIPT = {  # as STEPS, for those who train in a script of their own
-    "DDP": "All-Reduce",
-    "DDP bf16": "All-Reduce, bf16",
-    "DDP PowerSGD 4": "PowerSGD",
-    "decent-dp one-peer-exp": "decent-dp",
-    "GossipDataParallel fp32": "gossip, fp32",
-    "GossipDataParallel int2": "gossip, int2",
-    "GossipDataParallel int2 ATC": "gossip, int2, `atc`",
-}
-
-
-def in_script() -> str:
-    """Times of `GossipDataParallel` and its rivals, as multiples of computing alone."""
-    from rscd_nb.benchmarks.netbench import network_table
-
-    rows = []
-    for record in bench_records().values():
-        if SCRIPT not in record.get("methods", {}):
-            continue
-        timed = network_table(record)
-        for mbit in map(float, timed["mbit"].unique()):
-            mine = timed[timed["mbit"] == mbit].set_index("method")
-            alone = f"{mine['seconds']['compute only']:.2f} s"
-            ratios = [f"{mine['ratio'][name]:.2f}" if name in mine.index else "" for name in IN_SCRIPT]
-            rows.append((record["model"], rate_name(mbit), alone, *ratios))
-    return table(("model", "bandwidth", "compute time", *IN_SCRIPT.values()), rows)
-
-
-INSIDE = "DDP inside machines"  # and nothing between them: what the others are compared with
-BETWEEN = {  # as STEPS, for workers that share a machine's cable
-    "Gossip int2 between machines": "gossip in `rscd train`",
-    "GossipDataParallel int2 between machines": "gossip in a script (`GossipDataParallel`)",
-    "Gossip int2 between machines ATC": "gossip in `rscd train`, `atc`",
-}
-
-
-def between_machines() -> str:
-    """Times of a step between machines, as multiples of a step without any message between them."""
-    from rscd_nb.benchmarks.bench import method_words
-    from rscd_nb.benchmarks.netbench import step_ratio, step_seconds
-
-    records = [record for record in bench_records().values() if INSIDE in record.get("methods", {})]
-    alone = [step_seconds(record, record["rows"][0]["mbit"])[INSIDE] for record in records]
-    rows = [("All-Reduce within machines", *(f"{seconds:.2f} s" for seconds in alone))]
-    for name, label in BETWEEN.items():
-        cells = []
-        for record in records:
-            words = method_words(record["methods"][name]) if name in record["methods"] else ""
-            ratio = step_ratio(record, words, INSIDE, record["rows"][0]["mbit"])
-            cells.append("" if ratio != ratio else f"{ratio:.2f}")
-        rows.append((label, *cells))
-    return table(("", *(f"{record['model']}, {record['crop']} px" for record in records)), rows)
-
-
-def loaders() -> str:
-    """Images per second of each loader, and the time of a step beside it."""
-    from statistics import median
-
-    record = bench_records()["loader"]
-
-    def cell(part: str, key: str, loader: str) -> str:
-        values = [row[key] for row in record[part] if row["loader"] == loader]
-        return f"{median(values):.0f}" if values else "-"
-
-    shown = "DALI", "DALI, first epoch", "plain DALI", "torchvision", "Pillow", "decode only", "ready tensors"
-    rows = [(name, cell("rows", "images_per_s", name), cell("steps", "step_ms", name)) for name in shown]
-    return table(("loader", "images per second", "stand-in step (ms)"), rows)
-
-
-def reshuffle() -> str:
-    """What reshuffled shards change in gossip's accuracy."""
-    from rscd_nb.analysis.number_format import with_margin
-    from rscd_nb.analysis.runs import load_runs
-    from rscd_nb.analysis.statistics import interval, paired_differences
-
-    runs = load_runs(ROOT / "reports/records")
-    anew = [run for run in runs if run.record["arm"] == "gossip_reshuffled"]
-    alike = [(run.setting, run.rule | {"reshuffle": False}) for run in anew]
-    fixed = [run for run in runs if (run.setting, run.rule) in alike]
-    top1 = [{run.seed: run.top1 for run in group} for group in (fixed, anew)]
-    row = [with_margin(*interval(by_seed.values()), 1) for by_seed in (*top1, paired_differences(*top1))]
-    return table(("fixed shards", "reshuffled", "paired difference", "seeds"), [(*row, str(len(anew)))])
 
 
 def network_command(record: dict[str, Any]) -> str:
@@ -328,8 +225,8 @@ def benches() -> str:
             commands.setdefault(name, shlex.join(["rscd", "bench", *arguments]))
     by_machine: dict[str, list[str]] = {}
     for name, record in bench_records().items():
-        machine = record.get("gpu") or record.get("processor") or "CPU not recorded"
-        about = f"On {record['cpus']} cores ({machine}) with torch {record['versions']['torch']}:"
+        machine = f" ({name_of})" if (name_of := record.get("gpu") or record.get("processor")) else ""
+        about = f"On {record['cpus']} cores{machine} with torch {record['versions']['torch']}:"
         by_machine.setdefault(about, []).append(f"{commands.get(name) or network_command(record)}  # {name}.json")
     return "\n\n".join("\n".join([about, "", "```sh", *lines, "```"]) for about, lines in by_machine.items())
 
@@ -352,11 +249,6 @@ PARTS: dict[str, Callable[[], str]] = {
     "method files": lambda: files_of("train/methods"),
     "data files": lambda: files_of("data"),
     "scripts": scripts,
-    "steps": steps,
-    "in script": in_script,
-    "between machines": between_machines,
-    "loaders": loaders,
-    "reshuffle": reshuffle,
     "benches": benches,
 }
 PART = re.compile(r"(<!-- generated: ([\w ]+) -->\n).*?(<!-- end -->)", re.S)
@@ -372,7 +264,7 @@ def renewed(text: str) -> str:
 
 def texts() -> Iterator[tuple[str, str]]:
     """Every page that shows commands: its name and its Markdown."""
-    for path in [*ROOT.glob("*.md"), *sorted((ROOT / "docs").glob("*.md"))]:
+    for path in [*ROOT.glob("*.md"), *PAGES]:
         yield str(path.relative_to(ROOT)), path.read_text()
     for path in [ROOT / "nbs" / "start.ipynb", *sorted((ROOT / "nbs" / "tutorials").glob("*.ipynb"))]:
         cells = json.loads(path.read_text())["cells"]
@@ -482,12 +374,12 @@ def main() -> None:
     listed = re.findall(r"\]\(docs/(\w+)\.md\)", (ROOT / "README.md").read_text())
     there = sorted(path.stem for path in (ROOT / "docs").glob("*.md"))
     findings = [f"README.md does not list docs/{name}.md" for name in there if name not in listed]
-    for path in sorted((ROOT / "docs").glob("*.md")):
+    for path in PAGES:
         if (text := renewed(old := path.read_text())) != old:
             if sys.argv[1:] == ["write"]:
                 path.write_text(text)
             else:
-                findings.append(f"docs/{path.name} is out of date; write it with: python .ci/manual.py write")
+                findings.append(f"{path.relative_to(ROOT)} is out of date; write it with: python .ci/manual.py write")
     findings += wrong_commands()
     print("\n".join(findings) or "the manual is up to date, and its commands parse")
     sys.exit(bool(findings))

@@ -1,5 +1,6 @@
-"""The manual's table of streamed optimizers agrees with the records, and the library with the table."""
+"""The appendix's table of streamed optimizers agrees with the records, and the library with the table."""
 
+import re
 import unittest
 from pathlib import Path
 
@@ -38,7 +39,7 @@ def row(name: str) -> str:
 
 class StreamedOptimizers(unittest.TestCase):
     def test_table(self):
-        page = (ROOT / "docs/in_your_own_script.md").read_text()
+        page = re.sub(" +", " ", (ROOT / "reports/appendix.md").read_text())
         self.assertFalse(SCORES.isna().any(axis=None))
         for name in RUNS["optimizer"].unique():
             self.assertIn(row(name), page)
