@@ -136,7 +136,9 @@ def _cost(row: Row, baseline: Row) -> str:
     parts = []
     if ratios := speedups(row, baseline):
         _, low, high = ratio_interval(ratios)
-        parts.append(f"trained {ratio_text(ratios)} times as fast" + ", which is not significant," * (low <= 1 <= high))
+        doubt = f" ({counted(len(ratios), 'timed pair')} of runs, no interval)" * math.isnan(low)
+        doubt += ", which is not significant," * (low <= 1 <= high)
+        parts.append(f"trained {ratio_text(ratios)} times as fast{doubt}")
     ours, theirs = means(row)["bytes_sent"], means(baseline)["bytes_sent"]
     if ours > 0 and theirs > 0:
         parts.append(f"sent {brief(ours / theirs)} times as many bytes".replace(" 1.0 times", ""))
@@ -190,7 +192,7 @@ def _limits(groups: Sequence[Sequence[Row]]) -> str:
     )
 
 # %% ../../nbs/reporting/answer.ipynb #02f4d73a
-MAX_CLAIMS, MAX_HARDWARE = 6, 3
+MAX_CLAIMS, MAX_COSTS = 6, 3
 
 
 def answer_section(report: RunSet) -> Iterator[Block]:
@@ -208,6 +210,6 @@ def answer_section(report: RunSet) -> Iterator[Block]:
         yield "\n".join(f"- **{_where(group)}:** {accuracy_claim(group)}" for group in shown)
     yield _skew_claim(report.main_task)
     on_each = [same[0] for same in grouped(shown, lambda group: values_of(group[0].factors, HARDWARE))]
-    yield from map(_cost_claim, on_each[:MAX_HARDWARE])
+    yield from map(_cost_claim, shown if len(shown) <= MAX_COSTS else on_each[:MAX_COSTS])
     yield _limits(shown)
     yield results_table(report.rows)

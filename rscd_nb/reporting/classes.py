@@ -16,7 +16,8 @@ from matplotlib.figure import Figure
 from ..analysis.factors import Row
 from ..analysis.figures import draw_confusion_matrix, figure_text, name_classes, write_percentages
 from ..analysis.mistakes import draw_astray
-from ..analysis.number_format import counted, listed, plain
+from ..analysis.number_format import counted, listed, plain, with_margin
+from ..analysis.statistics import FEWEST, interval
 from ..data.rscd import is_rscd, surface
 from .blocks import PAGE_WIDTH, Block, Plot, Table, paragraph
 from .curves import best_rows, panels_of, selection_note
@@ -82,12 +83,16 @@ def _findings(row: Row, classes: Sequence[str]) -> str:
 
 
 def _attribute_blocks(rows: Sequence[Row], classes: Sequence[str], note: str) -> Iterator[Block]:
-    scores = pd.DataFrame([attribute_accuracy(confusion_of(row), classes) for row in rows])
-    if len(scores.columns):
-        attributes = listed([*scores.columns])
-        yield f"@tbl-attributes scores the {attributes} of the predicted class, on the images whose class names them."
-        columns = {f"{name} (%)": scores[name].map("{:.1f}".format) for name in scores.columns}
-        yield Table(pd.DataFrame(label_columns(rows) | columns), "attributes", f"Accuracy of {attributes}.{note}")
+    scores = [
+        pd.DataFrame([attribute_accuracy(np.array(run.record["confusion"]), classes) for run in row.runs])
+        for row in rows
+    ]
+    if names := [*scores[0].columns]:
+        yield f"@tbl-attributes scores the {listed(names)} of the prediction, on the images whose class names them."
+        columns = {f"{name} (%)": [with_margin(*interval(seeds[name]), digits=1) for seeds in scores] for name in names}
+        intervals = ", with 95 % confidence intervals over seeds" * any(len(row.runs) >= FEWEST for row in rows)
+        caption = f"Accuracy of {listed(names)}{intervals}.{note}"
+        yield Table(pd.DataFrame(label_columns(rows) | columns), "attributes", caption)
 
 
 def classes_section(report: RunSet) -> Iterator[Block]:
@@ -109,5 +114,6 @@ def classes_section(report: RunSet) -> Iterator[Block]:
     yield from _attribute_blocks(shown, classes, note)
     if mistakes := draw_astray(best.runs, report.folder):
         mistakes[0].set_size_inches(mistakes[0].get_size_inches() * 0.7)
-        yield "@fig-mistakes shows validation images that this model gets wrong."
-        yield Plot(mistakes[0], "mistakes", mistakes[1])
+        yield f"@fig-mistakes shows validation images that the best run of {plain(best.label)} gets wrong."
+        legend = "Of the images examined, n had this error; p is the predicted probability."
+        yield Plot(mistakes[0], "mistakes", f"{mistakes[1]} {legend}")

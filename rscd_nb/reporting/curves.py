@@ -62,6 +62,13 @@ def _plot_row(axes: Sequence[Axes], metrics: Sequence[str], curve: pd.DataFrame,
         ax.plot(x, curve[metric], lw=1.3, marker="o" if len(curve) <= 12 else None, ms=2.5, **style)
 
 
+def _plot_range(axes: Sequence[Axes], metrics: Sequence[str], row: Row, colour: str) -> None:
+    lines = pd.DataFrame([line for run in row.runs for line in run.curve], columns=["epoch", *metrics], dtype=float)
+    low, high = lines.groupby("epoch").min(), lines.groupby("epoch").max()
+    for ax, metric in zip(axes, metrics, strict=True):
+        ax.fill_between(low.index, low[metric], high[metric], color=colour, alpha=0.15, lw=0)
+
+
 def draw_learning_curves(
     panels: Sequence[Sequence[Row]],  # by `panels_of`
     x: str,  # epoch or train_seconds
@@ -79,6 +86,8 @@ def draw_learning_curves(
     for number, (panel, axes) in enumerate(zip(panels, grid if is_single else grid.T, strict=True)):
         for row in panel:
             _plot_row(axes, metrics, curves[row], curves[row][x] / TIME_UNITS.get(unit, 1), styles[row.method])
+            if x == "epoch" and len(row.runs) > 1:
+                _plot_range(axes, metrics, row, styles[row.method]["color"])
         for ax, metric in zip(axes, metrics, strict=True):
             ax.set_ylabel(METRICS[metric] * (number == 0), fontsize=7.5)
             ax.locator_params(nbins=4)
@@ -144,7 +153,7 @@ def _skew_blocks(task: Sequence[Row]) -> Iterator[Block]:
 def _curves_plot(rows: Sequence[Row], x: str, name: str, against: str) -> Plot:
     panels = panels_of(rows)
     shown = [row for panel in panels for row in panel]
-    seeds = ", as means over seeds" * any(len(row.runs) > 1 for row in shown)
+    seeds = f": mean{' and range' * (x == 'epoch')} over seeds" * any(len(row.runs) > 1 for row in shown)
     where = f" ({plain(_title(shown))})" * bool(len(panels) == 1 and _title(shown))
     caption = f"Validation top-1 accuracy and losses against {against}{where}{seeds}."
     return Plot(draw_learning_curves(panels, x), name, caption + selection_note(len(shown), len(rows)))

@@ -118,4 +118,4 @@ def accounting_section(report: RunSet) -> Iterator[Block]:
         which = "all runs" if len(untimed) == len(runs) else _names([run.record["run"] for run in untimed])
         if untimed[0].setting.simulated and len(untimed) < len(runs):
             which = counted(len(untimed), "run")
-        yield f"{untimed[0].untimed} This applies to {which}."
+        yield f"Without times: {which}. {untimed[0].untimed.replace('these runs', 'such runs')}"

@@ -15,7 +15,7 @@ from ..analysis.factors import Row, baselines, same_hardware, seeds_of
 from ..analysis.number_format import plain, points, with_margin
 from ..analysis.runs import Run
 from ..analysis.statistics import interval, paired_differences, ratio_interval, ratio_text
-from .blocks import Table
+from .blocks import Table, paragraph
 
 # %% ../../nbs/reporting/summary.ipynb #d2e027e9
 def gains(row: Row, baseline: Row) -> list[float]:
@@ -110,8 +110,9 @@ def _comparisons(rows: Sequence[Row]) -> dict[str, list[str]]:
 def _caption(rows: Sequence[Row], columns: Iterable[str], has_intervals: bool) -> str:
     explanations = {
         "Δ top-1": "Δ top-1 is the paired difference, in percentage points, from the baseline of the same condition.",
-        "speedup": "The speedup is the baseline's training time divided by the row's.",
-        "sent": "Sent is the traffic of one worker during the whole training"
+        "speedup": "The speedup is the geometric mean of the baseline's time divided by the row's, for equal seeds.",
+        "time": "Times are of the runs that have one (see Runs)." * any(0 < len(r.timed) < len(r.runs) for r in rows),
+        "sent": "Sent is the size of one worker's messages in the whole training"
         + (
             ", or of one node for methods between machines."
             if any(r.factors["between"] == "machines" for r in rows)
@@ -123,7 +124,7 @@ def _caption(rows: Sequence[Row], columns: Iterable[str], has_intervals: bool) -
         + " with 95 % confidence intervals" * has_intervals
     )
     used = [text for name, text in explanations.items() if any(column.startswith(name) for column in columns)]
-    return " ".join([f"Final results on the validation set{means}.", *used])
+    return paragraph(f"Final results on the validation set{means}.", *used)
 
 
 def results_table(rows: Sequence[Row]) -> Table:

@@ -112,10 +112,13 @@ def _schedule_text(rows: Sequence[Row]) -> str:
     early = ", and stops before the schedule ends" * bool(cut) + " in some runs" * (0 < len(cut) < len(rows))
     if all(row.runs[0].setting.epochs_trained <= row.factors["warmup_epochs"] for row in rows):
         schedule, early = f"The learning rate rises linearly toward {peak}", ", and ends within this warm-up"
+    steps = {run.record["steps"] for row in rows for run in row.runs}
+    length = either(rows, "length")
+    length += f" ({min(steps):,} steps)" * (len(steps) == 1 and "step" not in length)
     return paragraph(
         f"{schedule}.",
         about(rows, lambda f: f["scale_lr"] != "none", "Local steps scale it with the number of workers ({scale_lr})."),
-        f"Training lasts {either(rows, 'length')}{early}.",
+        f"Training lasts {length}{early}.",
     )
 
 # %% ../../nbs/reporting/training_setup.ipynb #f5ac9a34
@@ -127,6 +130,7 @@ def hardware_text(row: Row) -> str:
     if factors["simulated"]:
         return plain(f"{counted(factors['workers'], 'worker')} simulated in one {kind} process ({details})")
     link = f", over an {phrase('network', factors['network'])}" if factors["network"] else ""
+    link += ", communicating by gloo" * (kind == "CPU" and factors["workers"] > 1)
     return plain(f"{counted(factors['workers'], f'{kind} worker')} on {factors['nodes']} ({details}){link}")
 
 

@@ -43,9 +43,9 @@ RULES = {  # by name: what the method does, and its formula
         r"\quad x \leftarrow x - \eta\,(d + \beta m)",
     ),
     "decent-dp": (
-        "is a library for decentralized training. Each worker keeps its own model, and averages it with those of its "
-        "peers while it computes the next gradient. It waits only for these peers, but the models differ between "
-        "workers.",
+        "is a library for decentralized training. Each worker keeps its own model and optimizer state, and "
+        "averages the model with those of its peers while it computes the next gradient. It waits only for "
+        "these peers, but the models differ between workers.",
         _AWC,
     ),
     "Gossip (adapt-while-communicate)": (
@@ -188,7 +188,7 @@ def _topology_blocks(rows: Sequence[Row]) -> Iterator[Block]:
         topologies[f"{label} ({len(topologies) + 1})" if label in topologies else label] = topology
     users = grouped(rows, lambda row: rule_of(row.factors))
     yield paragraph(
-        "The *topology* divides the workers into groups of peers in each round.",
+        "The *topology* divides the workers into groups of peers in each round. Each exchange takes the next one.",
         "The mixing matrix has $W_{ij} = 1/m$ if workers $i$ and $j$ are in the same group of $m$, and 0 otherwise.",
         *(
             f"{plain(own_name(rule_of(some[0].factors)))} uses the topology {either(some, 'topology', own_name)}."
