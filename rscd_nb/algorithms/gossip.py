@@ -374,8 +374,8 @@ class Gossip(Parallel):
     def close(self) -> None:
         for bucket in self.buckets:
             bucket.wait()
-            if bucket.stream and bucket.stream.pacer:
-                bucket.stream.pacer.close()
+            if bucket.stream:
+                bucket.stream.close()
         for part in (self.early_updates, self.exchange, self._mean, self._machine):
             if part:
                 part.close()

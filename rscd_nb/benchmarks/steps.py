@@ -84,8 +84,8 @@ class InScript(Alone):
         for bucket in self._wrapped.engine.buckets:
             bucket.wait()
             bucket.exchange.close()
-            if bucket.stream and bucket.stream.pacer:
-                bucket.stream.pacer.close()
+            if bucket.stream:
+                bucket.stream.close()
 
 
 class Inside(Alone):

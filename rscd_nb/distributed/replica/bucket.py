@@ -234,6 +234,15 @@ class SharedMoment:
             t.copy_(mean.view_as(t))
         self.pending = None
 
+# %% ../../../nbs/distributed/replica/bucket.ipynb #5dfbf7e2
+class BucketStream(Protocol):
+    "What a bucket needs of the stream that sends it in fragments."
+
+    def exchanges(self) -> list[Pending | None]: ...
+    def state_dict(self) -> dict[str, Any]: ...
+    def load_state_dict(self, state: dict[str, Any], step: int, device: torch.device) -> None: ...
+    def close(self) -> None: ...
+
 # %% ../../../nbs/distributed/replica/bucket.ipynb #1fec86a1
 class GossipBucket(FlatParameters, Renamed):
     "Flat parameters with their compression state and their pending exchange."
@@ -258,7 +267,7 @@ class GossipBucket(FlatParameters, Renamed):
         self.restart_wire(groups)
         self.exchange: Exchange | MemoryExchange  # set by the engine's `connect`
         self.pending: Pending | None = None
-        self.stream: Any = None  # the `Stream` of a bucket that travels in fragments; `pending` is then the oldest
+        self.stream: BucketStream | None = None  # if the bucket travels in fragments; `pending` is then the oldest
         self.rounds = 0  # gossip rounds so far
         self.steps = 0  # optimizer steps so far
         self.sent_in = 0  # the step of the latest exchange

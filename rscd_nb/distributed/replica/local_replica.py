@@ -72,7 +72,7 @@ class LocalReplica:
         algorithm: Algorithm | None = None,  # the owner of this object, weakly referenced; None: this object
     ) -> None:
         self.module, self.workers, self.options = module, workers, options
-        self.algorithm: Any = proxy(self if algorithm is None else algorithm)
+        self.algorithm: Algorithm = proxy(self if algorithm is None else algorithm)
         self.weights = list(shared_parameters(module).values())  # as of the latest forward pass
         self.buckets: list[GossipBucket] = []
         self.layers = LayerBuckets(module)

@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 import torch
 import torch.distributed as dist
@@ -73,6 +73,16 @@ class Stream:
         if self.pacer and state["pacer"]:
             self.pacer.load_state_dict(state["pacer"], step)
 
+    def close(self) -> None:
+        "Leave the pacer's process groups. All workers must call it."
+        if self.pacer:
+            self.pacer.close()
+
+
+def stream_of(bucket: GossipBucket) -> Stream:
+    "Return the stream of a bucket that a `StreamEngine` has begun to exchange."
+    return cast(Stream, bucket.stream)
+
 # %% ../../../nbs/distributed/streaming/stream_engine.ipynb #baa2808e
 class StreamEngine(GossipEngine):
     "Sends a fragment in every step, and mixes it `overlap` steps later."
@@ -102,7 +112,7 @@ class StreamEngine(GossipEngine):
         bucket.memory = {name: torch.zeros_like(start) for name in ("momentum", "error")}
         if len(set(self.topology.rounds)) > 1:
             bucket.memory["anchor"] = start.clone()
-        pacer = bucket.stream.pacer if bucket.stream else None
+        pacer = stream_of(bucket).pacer if bucket.stream else None
         if not pacer and self.options.is_auto and self.workers.models > 1:
             pacer = Pacer(
                 self.workers, bucket, self.speed_advisor, self.load, self.options.compression, self.needs_outer_step
@@ -114,13 +124,13 @@ class StreamEngine(GossipEngine):
     def load(self) -> int:
         "The most that a replica sends per interval, counted in weights of the compression that the user chose."
         peers = max(len(group) for groups in self.topology.rounds for group in groups) - 1
-        least = [b.stream.least if b.stream else Format.needed_by(self.module, b.params) for b in self.buckets]
+        least = [stream_of(b).least if b.stream else Format.needed_by(self.module, b.params) for b in self.buckets]
         compression = self.options.compression
         return peers * int(8 * sum(form.at_least(compression).bytes for form in least) / STREAM_BITS[compression])
 
     def schedule_of(self, bucket: GossipBucket) -> Schedule:
         "The schedule under which a bucket's next fragment leaves."
-        return bucket.stream.pacer.schedule if bucket.stream.pacer else self.options.schedule
+        return pacer.schedule if (pacer := stream_of(bucket).pacer) else self.options.schedule
 
     @property
     def corrects_noise(self) -> bool:
@@ -128,7 +138,7 @@ class StreamEngine(GossipEngine):
 
     @property
     def _pacers(self) -> list[Pacer]:
-        return [bucket.stream.pacer for bucket in self.buckets if bucket.stream and bucket.stream.pacer]
+        return [pacer for bucket in self.buckets if bucket.stream and (pacer := stream_of(bucket).pacer)]
 
     @property
     def schedules(self) -> list[dict[str, Any]]:
@@ -139,7 +149,7 @@ class StreamEngine(GossipEngine):
 
     def send(self, bucket: GossipBucket) -> None:
         "Start the exchange of the next fragment."
-        stream: Stream = bucket.stream
+        stream = stream_of(bucket)
         if not self.algorithm.is_due(bucket):
             return
         stream.release()
@@ -166,9 +176,9 @@ class StreamEngine(GossipEngine):
     def _next_parts(
         self, bucket: GossipBucket, position: Position, schedule: Schedule
     ) -> tuple[int, list[tuple[slice, int]]]:  # the number of fragments; each message's weights, and when it is due
-        pacer, due = bucket.stream.pacer, bucket.steps + schedule.overlap
+        pacer, due = stream_of(bucket).pacer, bucket.steps + schedule.overlap
         count = max(1, min(schedule.sync_every // 2, schedule.sync_every - schedule.overlap))
-        span = position.span(form := bucket.stream.least.at_least(schedule.compression), count)
+        span = position.span(form := stream_of(bucket).least.at_least(schedule.compression), count)
         middle = (span.start + span.stop) // (2 * BLOCK) * BLOCK
         fits = position.number + count <= position.fragments and span.start < middle
         if pacer and fits and pacer.should_probe(bucket.steps):
@@ -179,7 +189,7 @@ class StreamEngine(GossipEngine):
     def _start(
         self, bucket: GossipBucket, group: tuple[int, ...], parts: list[tuple[slice, int]], schedule: Schedule
     ) -> None:
-        stream, start, stop = bucket.stream, parts[0][0].start, parts[-1][0].stop
+        stream, start, stop = stream_of(bucket), parts[0][0].start, parts[-1][0].stop
         while any(
             start < old.span.stop and old.span.start < stop for old in stream.in_flight
         ):  # sent under another schedule
@@ -208,7 +218,7 @@ class StreamEngine(GossipEngine):
             self._mix_oldest(bucket)
 
     def _mix_oldest(self, bucket: GossipBucket) -> None:
-        stream: Stream = bucket.stream
+        stream = stream_of(bucket)
         group = stream.in_flight[0].pending.group
         with ExitStack() as waiting:  # all streams share the link
             for meter in [pacer.steps for pacer in self._pacers] or [self.advisor]:
@@ -224,7 +234,7 @@ class StreamEngine(GossipEngine):
 
     def before_forward(self, is_compiled: bool = False) -> bool:
         for bucket in self.buckets:
-            bucket.stream.release()
+            stream_of(bucket).release()
         return super().before_forward(is_compiled)
 
     def arriving(self) -> list[GossipBucket]:
@@ -236,12 +246,12 @@ class StreamEngine(GossipEngine):
                 self.algorithm.mix(bucket)
 
     def finish_exchanges(self, bucket: GossipBucket) -> None:
-        while bucket.stream.in_flight:
+        while stream_of(bucket).in_flight:
             self._mix_oldest(bucket)
 
     def end_overlap(self) -> None:
-        for bucket in self.buckets:
-            bucket.stream.in_flight = [fragment._replace(due=0) for fragment in bucket.stream.in_flight]
+        for stream in map(stream_of, self.buckets):
+            stream.in_flight = [fragment._replace(due=0) for fragment in stream.in_flight]
 
 
 def _start_timed(send: Callable[[], Pending], pacer: Pacer | None, due: int, is_probe: bool) -> Pending:
@@ -259,4 +269,4 @@ def _move_to_mean(fragment: Fragment, shares: Sequence[float], me: int) -> Tenso
 
 
 def _has_due(bucket: GossipBucket) -> bool:
-    return any(fragment.due <= bucket.steps for fragment in bucket.stream.in_flight)
+    return any(fragment.due <= bucket.steps for fragment in stream_of(bucket).in_flight)

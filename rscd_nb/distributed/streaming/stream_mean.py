@@ -23,6 +23,7 @@ from rscd_nb.distributed.engine import GossipEngine
 from rscd_nb.distributed.replica.bucket import GossipBucket
 from rscd_nb.distributed.streaming.fragment_format import Format
 from rscd_nb.distributed.streaming.stream import SavedMean
+from rscd_nb.distributed.streaming.stream_engine import stream_of
 
 # %% ../../../nbs/distributed/streaming/stream_mean.ipynb #186381a0
 _MESSAGES = 8
@@ -39,7 +40,7 @@ def _send(engine: GossipEngine, bucket: GossipBucket, message: Tensor, pair: tup
 
 def _mean_of_pair(engine: GossipEngine, bucket: GossipBucket, shares: Sequence[float]) -> Tensor:
     "The reference plus the mean of both replicas' differences from it."
-    mean, whole, sent = bucket.wire_state[0, 1][0].clone(), bucket.stream.least.at_least("int4"), []
+    mean, whole, sent = bucket.wire_state[0, 1][0].clone(), stream_of(bucket).least.at_least("int4"), []
     for at in (slice(whole.boundary(k, _MESSAGES), whole.boundary(k + 1, _MESSAGES)) for k in range(_MESSAGES)):
         if at.start < at.stop:
             sent.append((at, _send(engine, bucket, _encode(whole.of(at), bucket.flat[at], mean[at]), (0, 1))))
@@ -63,8 +64,9 @@ def _all_to_all(engine: GossipEngine, bucket: GossipBucket, messages: Sequence[T
 
 def _mean_of_many(engine: GossipEngine, bucket: GossipBucket, shares: Sequence[float]) -> Tensor:
     "The previous mean plus the mean of all replicas' differences from it."
-    n, size = len(shares), len(bucket.flat)
-    base = bucket.stream.mean.weights.to(bucket.flat.device)
+    n, size, previous = len(shares), len(bucket.flat), stream_of(bucket).mean
+    assert previous
+    base = previous.weights.to(bucket.flat.device)
     change = torch.nn.functional.pad(bucket.flat - base, (0, -size % (n * BLOCK))).view(n, -1)
     form, total = Format.uniform(change.shape[1], "int8"), torch.zeros_like(change[0])
     zeros = torch.zeros_like(total)
@@ -90,10 +92,12 @@ class _Report(NamedTuple):
     @classmethod
     def of(cls, bucket: GossipBucket) -> "_Report":
         recent = {k for k, step in bucket.edits.edited_in.items() if step >= bucket.steps - _RECENT}
-        now = bucket.stream.pacer.controller.conditions
+        stream = stream_of(bucket)
+        assert stream.pacer
+        now = stream.pacer.controller.conditions
         is_slow = now.transfer(len(bucket.flat), "fp32") > max(_SLOW, now.step)
         is_slow &= all(p.dtype != torch.float64 for p in bucket.params)
-        progress = bucket.steps, len(bucket.stream.in_flight)
+        progress = bucket.steps, len(stream.in_flight)
         return cls(checksum(bucket.params), progress, {*recent, *bucket.edits.plain}, is_slow)
 
 
@@ -111,7 +115,7 @@ def _mean_of(
     engine: GossipEngine, bucket: GossipBucket, reports: Sequence[_Report], weights: Sequence[float], may_round: bool
 ) -> Tensor:
     "The flat mean of a bucket, from every rank's report and weight."
-    workers, stream, checksums = engine.workers, bucket.stream, [report.digest for report in reports]
+    workers, stream, checksums = engine.workers, stream_of(bucket), [report.digest for report in reports]
     if stream.mean and stream.mean.checksums == checksums and (may_round or stream.mean.is_exact):
         return stream.mean.weights.to(workers.device)
     is_pair = workers.models == 2

@@ -9,7 +9,7 @@ __all__ = []
 import weakref
 from collections.abc import Callable, Generator, Iterable
 from contextlib import contextmanager, suppress
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor
@@ -25,6 +25,20 @@ from rscd_nb.distributed.wrapper.loaded_weights import LoadedWeights
 from rscd_nb.distributed.wrapper.loop_check import GradientSharing
 from rscd_nb.torch_patches import NextCall
 
+# %% ../../../nbs/distributed/wrapper/evaluation.ipynb #6e9d48f1
+class _Monitor(Protocol):
+    def meet(self, call: str) -> None: ...
+
+
+class EvaluatedModel(Protocol):
+    "What an evaluation needs of the `GossipDataParallel` that owns it."
+
+    @property
+    def engine(self) -> GossipEngine: ...
+    @property
+    def monitor(self) -> _Monitor: ...
+    def finish_pending(self) -> None: ...
+
 # %% ../../../nbs/distributed/wrapper/evaluation.ipynb #4ac4eb0c
 _SMALL_MODEL = 2**18  # weights; an average costs as much as a step of DDP
 _MIN_PASSES = 32  # backward passes between two implicit averages of a larger model
@@ -35,14 +49,14 @@ class Evaluation:
 
     def __init__(
         self,
-        model: Any,  # the wrapper
+        model: EvaluatedModel,
         buffers: Buffers,
         gradients: GradientSharing,
         loaded: LoadedWeights,
         on_direct_call: Callable[[], None],  # for a call of the module that bypasses the wrapper
     ) -> None:
-        self._model: Any = weakref.proxy(model)
-        self._engine: GossipEngine = model.engine
+        self._model: EvaluatedModel = weakref.proxy(model)
+        self._engine = model.engine
         self._workers, self._module = self._engine.workers, self._engine.module
         self._buffers, self._gradients, self._loaded = buffers, gradients, loaded
         self.latest_inputs = LatestInputs(self._module, self._workers.size)

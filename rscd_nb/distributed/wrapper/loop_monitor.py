@@ -12,13 +12,13 @@ from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from functools import cache, partial
 from multiprocessing.util import Finalize
-from typing import Any
+from typing import Any, Protocol, cast
 
 import torch
 from loguru import logger
 from torch import Tensor
 from torch.distributed import PrefixStore
-from torch.distributed.algorithms.join import Join, JoinHook
+from torch.distributed.algorithms.join import Join, Joinable, JoinHook
 from torch.optim import Optimizer
 
 from rscd_nb.core import UserError
@@ -29,7 +29,7 @@ from rscd_nb.distributed.engine import GossipEngine
 from rscd_nb.distributed.replica.bucket import GossipBucket
 from rscd_nb.distributed.replica.noise import remembers_squares
 from rscd_nb.distributed.wrapper.buffers import Buffers
-from rscd_nb.distributed.wrapper.evaluation import Evaluation
+from rscd_nb.distributed.wrapper.evaluation import EvaluatedModel, Evaluation
 from rscd_nb.distributed.wrapper.loaded_weights import LoadedWeights, weights_loaded
 from rscd_nb.distributed.wrapper.loop_check import GradientSharing, shares_moment
 from rscd_nb.distributed.wrapper.optimizer_buckets import OptimizerBuckets
@@ -108,6 +108,17 @@ def _deferred(buckets: list[GossipBucket]) -> Generator[None]:
         bucket.flat.copy_(weights)
         bucket.write_weights()
 
+# %% ../../../nbs/distributed/wrapper/loop_monitor.ipynb #815b9a7c
+class MonitoredModel(EvaluatedModel, Protocol):
+    "What a monitor needs of the `GossipDataParallel` that owns it."
+
+    module: torch.nn.Module
+    training: bool
+    broadcast_buffers: bool
+    correct_noise: bool
+    require_backward_grad_sync: bool  # False inside `no_sync()`
+    _join_config: Any  # set by torch's `Join`
+
 # %% ../../../nbs/distributed/wrapper/loop_monitor.ipynb #f4be0e1c
 def _weakly(method: Callable[[], None]) -> Callable[[], Any]:
     "Return a function that calls a bound method while its object exists."
@@ -118,9 +129,9 @@ def _weakly(method: Callable[[], None]) -> Callable[[], Any]:
 class LoopMonitor:
     "Calls the engine of a `GossipDataParallel` at the right points of the training loop."
 
-    def __init__(self, model: Any) -> None:
-        self.model: Any = weakref.proxy(model)  # which owns this monitor
-        self._engine: GossipEngine = model.engine
+    def __init__(self, model: MonitoredModel) -> None:
+        self.model: MonitoredModel = weakref.proxy(model)  # which owns this monitor
+        self._engine = model.engine
         self._workers, self._buckets = self._engine.workers, self._engine.buckets
         self.optimizers, self.loaded = OptimizerBuckets(self._engine), LoadedWeights(self._engine)
         self.edits = WeightEdits(self._engine)
@@ -202,7 +213,7 @@ class LoopMonitor:
     def _notify_join(self, is_early: bool = False) -> None:
         "Notify ranks that have run out of batches of this step, once."
         if not self._has_notified:
-            Join.notify_join_context(self.model)
+            Join.notify_join_context(cast(Joinable, self.model))
         self._has_notified = is_early
 
     def _exchange_without_update(self) -> None:
@@ -271,7 +282,7 @@ class LoopMonitor:
         if self._workers.size > 1:
             self.gradients.may_end_early = self.model._join_config.enable
             if self.gradients.are_averaged and is_synced:
-                Join.notify_join_context(self.model)
+                Join.notify_join_context(cast(Joinable, self.model))
             self._engine.weights = shared_weights(self.model.module)
             self.gradients.before_forward([p for p in self._engine.weights if p.requires_grad], is_synced)
         if is_synced and not self.gradients.are_averaged:

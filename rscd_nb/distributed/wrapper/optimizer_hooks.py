@@ -10,27 +10,47 @@ import itertools
 import weakref
 from collections.abc import Callable
 from functools import cache, partial
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
-from rscd_nb.distributed.wrapper.optimizer_buckets import weights_of
+from rscd_nb.distributed.wrapper.loop_check import GradientSharing
+from rscd_nb.distributed.wrapper.optimizer_buckets import OptimizerBuckets, weights_of
 from rscd_nb.torch_patches import hooked_steps, watch_scalers, wrap_clipping, wrap_scaler_step
+
+# %% ../../../nbs/distributed/wrapper/optimizer_hooks.ipynb #cd0a5a5a
+class _Correction(Protocol):
+    def norm_ratio(self, weights: list[Tensor]) -> Tensor | float: ...
+    def apply(self, optimizer: Optimizer, after_step: bool) -> None: ...
+
+
+class Monitor(Protocol):
+    "What the hooks need of a `LoopMonitor`."
+
+    optimizers: OptimizerBuckets
+    gradients: GradientSharing
+    exchanged_for: int  # optimizer steps so far
+
+    @property
+    def correction(self) -> _Correction: ...
+    def check_step(self, optimizer: Optimizer) -> None: ...
+    def begin_step(self, optimizer: Optimizer) -> None: ...
+    def end_step(self, optimizer: Optimizer) -> None: ...
 
 # %% ../../../nbs/distributed/wrapper/optimizer_hooks.ipynb #f6e6c0ab
 _numbers = itertools.count()
-_monitors: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()  # in the order of registration
+_monitors: weakref.WeakValueDictionary[int, Monitor] = weakref.WeakValueDictionary()  # in the order of registration
 
 
-def _monitors_of(optimizer: Optimizer) -> list[Any]:
+def _monitors_of(optimizer: Optimizer) -> list[Monitor]:
     "Return the monitors of the models that an optimizer updates, in the same order on all workers."
     return [monitor for _, monitor in sorted(_monitors.items()) if monitor.optimizers.is_trained_by(optimizer)]
 
 
-def register_monitor(monitor: Any, model: torch.nn.Module) -> None:
+def register_monitor(monitor: Monitor, model: object) -> None:
     "Report optimizer steps to a monitor for as long as its model exists."
     _install_hooks()
     _monitors[number := next(_numbers)] = monitor

@@ -14,6 +14,7 @@ from rscd_nb.distributed.comm.replicas import differing
 from rscd_nb.distributed.engine import GossipEngine
 from rscd_nb.distributed.replica.bucket import GossipBucket
 from rscd_nb.distributed.replica.edit_log import FIRST, NOT_FINITE
+from rscd_nb.distributed.streaming.stream_engine import stream_of
 
 # %% ../../../nbs/distributed/wrapper/weight_edits.ipynb #4cab2f42
 _SPARSE = 0.01  # share of zeros from which a parameter counts as pruned
@@ -39,10 +40,11 @@ def restart(engine: GossipEngine, bucket: GossipBucket, edited: Sequence[int]) -
     else:
         _forget(bucket, spans)
     if bucket.stream:
-        bucket.stream.mean = None
+        stream = stream_of(bucket)
+        stream.mean = None
         # int2 has no code for "no change", so pruned weights would not stay zero
         for at in bucket.spans(k for k in edited if (places[k] == 0).sum() > _SPARSE * places[k].numel()):
-            bucket.stream.least = bucket.stream.least.raised(at, "int4")
+            stream.least = stream.least.raised(at, "int4")
     for k in edited:
         bucket.edits.plain.pop(k, None)
     bucket.note_own_change()
