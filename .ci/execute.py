@@ -1,7 +1,8 @@
-"""Executes notebooks, so that the site shows what they print and draw. Of the slow cells, only some figures run.
+"""Executes notebooks, so that the site shows what they print and draw. Slow cells do not run.
 
 python .ci/execute.py [NOTEBOOK ...], by default all whose outputs are not committed"""
 
+import json
 import os
 import sys
 from pathlib import Path
@@ -21,12 +22,23 @@ CHAPTERS = (
     "nbs/experiments/train.ipynb",
 )
 TUTORIALS = tuple(sorted(f"nbs/tutorials/{path.name}" for path in (ROOT / "nbs/tutorials").glob("*.ipynb")))
-WITH_OUTPUTS = (*CHAPTERS, *TUTORIALS)  # committed with their outputs, which .ci/outputs.py writes
-ILLUSTRATED = (  # their text discusses figures that slow cells draw
-    "nbs/data/partition.ipynb",
-    "nbs/distributed/compression.ipynb",
-    "nbs/distributed/topology.ipynb",
-)
+WITH_OUTPUTS = (*CHAPTERS, *TUTORIALS)  # always committed with outputs; the notebooks of other modules may be
+
+
+def notebooks() -> list[Path]:
+    """All notebooks, without those in hidden folders such as Jupyter's checkpoints."""
+    paths = sorted((ROOT / "nbs").rglob("*.ipynb"))
+    return [path for path in paths if not any(part.startswith((".", "_")) for part in path.relative_to(ROOT).parts)]
+
+
+def is_module(path: Path) -> bool:
+    """Whether a notebook is source of the package."""
+    return '"#| default_exp ' in path.read_text()
+
+
+def has_outputs(path: Path) -> bool:
+    """Whether a notebook is saved with outputs."""
+    return any(cell.get("outputs") for cell in json.loads(path.read_text())["cells"])
 
 
 def is_skipped(source: str) -> bool:
@@ -39,13 +51,14 @@ def is_skipped(source: str) -> bool:
 class Client(NotebookClient):
     """Executes a notebook's cells, but for those that tests skip."""
 
-    draws_slow_figures = False  # if so, a cell that shows a figure runs although tests skip it
+    draws_slow_figures = False  # if so, a slow cell runs if it shows a figure
 
     async def async_execute_cell(
         self, cell: Any, cell_index: int, execution_count: int | None = None, store_history: bool = True
     ) -> Any:
         """One cell, as it was or with its outputs."""
-        if is_skipped(cell.source) and not (self.draws_slow_figures and "plt.show()" in cell.source):
+        is_drawn = self.draws_slow_figures and "plt.show()" in cell.source
+        if is_skipped(cell.source.replace("#| slow", "") if is_drawn else cell.source):
             return cell
         return await super().async_execute_cell(cell, cell_index, execution_count, store_history)
 
@@ -55,7 +68,6 @@ def execute(path: Path, folder: Path) -> None:
     notebook = nbformat.read(path, as_version=4)
     resources = {"metadata": {"path": str(folder)}}
     client = Client(notebook, timeout=1200, kernel_name="python3", resources=resources, store_widget_state=False)
-    client.draws_slow_figures = path in {ROOT / name for name in ILLUSTRATED}
     client.execute()
     for cell in notebook.cells:
         for output in cell.get("outputs", []):
@@ -67,11 +79,8 @@ def main() -> None:
     """Execute the notebooks that the command line names, or all."""
     os.environ["IN_TEST"] = "1"  # as nbdev_test does: tutorials train anew, in a temporary folder
     os.environ["RSCD_LOG_STREAM"] = "stderr"  # log lines are not for pages
-    without_outputs = set((ROOT / "nbs").rglob("*.ipynb")) - {ROOT / name for name in WITH_OUTPUTS}
-    for path in map(Path, sys.argv[1:]) if sys.argv[1:] else sorted(without_outputs):
-        path = path.resolve()
-        if any(part.startswith((".", "_")) for part in path.relative_to(ROOT).parts):
-            continue
+    named = [Path(name).resolve() for name in sys.argv[1:]]
+    for path in named or [path for path in notebooks() if not has_outputs(path)]:
         print(path.relative_to(ROOT), flush=True)
         execute(path, path.parent)
 

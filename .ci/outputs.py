@@ -1,6 +1,7 @@
-"""Refresh the committed outputs of chapters and tutorials: execute them, and keep what a reader should see.
+"""Refresh the committed outputs of notebooks: execute them, and keep what a reader should see.
 
-python .ci/outputs.py [NOTEBOOK ...], all of them by default. Some print measured times, so use an idle machine."""
+python .ci/outputs.py [NOTEBOOK ...], by default all that have outputs. Naming a module's notebook gives it its first.
+Some tutorials print measured times, so use an idle machine."""
 
 import base64
 import io
@@ -14,11 +15,14 @@ from pathlib import Path
 from typing import Any
 
 import nbformat
-from execute import ROOT, WIDGET, WITH_OUTPUTS, Client
+from execute import ROOT, WIDGET, WITH_OUTPUTS, Client, has_outputs, is_module, notebooks
 from nbdev.clean import clean_nb
 from PIL import Image
 
-MAX_BYTES = 200_000  # of a notebook's outputs
+from rscd_nb.exports import is_added
+
+MAX_BYTES = 200_000  # of the outputs of a chapter or a tutorial
+MAX_MODULE_BYTES = 60_000  # of those of another module's notebook
 LOCAL_PATH = re.compile(r"(?<![\w.<])/(?:tmp|home|root|Users|var)/")
 TUTORIAL_FOLDER = re.compile(rf"{re.escape(tempfile.gettempdir())}/rscd-tutorial-\w+/")  # stands in for the checkout
 
@@ -45,14 +49,22 @@ def trim(cell: Any) -> None:
             output.data.update(compressed(output.data.pop("image/png")))
 
 
-def problems(notebook: dict, host: str = "") -> list[str]:
+def max_bytes(path: Path) -> int:
+    """The size that a notebook's committed outputs may have; 0 if it may have none."""
+    if path in {ROOT / name for name in WITH_OUTPUTS}:
+        return MAX_BYTES
+    return MAX_MODULE_BYTES if is_module(path) else 0
+
+
+def problems(notebook: dict, host: str = "", limit: int = MAX_BYTES) -> list[str]:
     """Why a notebook's outputs, computed on `host`, cannot be committed."""
     outputs = [output for cell in notebook["cells"] for output in cell.get("outputs", [])]
     text = json.dumps(outputs)
     text, size = re.sub(r'"image/\w+": "[^"]*"|\\n', " ", text), len(text)
     found = {
-        f"its outputs take {size} bytes, more than {MAX_BYTES}": size > MAX_BYTES,
+        f"its outputs take {size} bytes, more than {limit}": size > limit,
         "an output is an error": any(output["output_type"] == "error" for output in outputs),
+        "an output is a log line or a warning": any(output.get("name") == "stderr" for output in outputs),
         "an output has a path of this machine": LOCAL_PATH.search(text)
         or any(f"{folder}/" in text for folder in (ROOT, tempfile.gettempdir())),
         f"an output has this machine's name, {host}": host and re.search(rf"\b{re.escape(host)}\b", text),
@@ -60,19 +72,31 @@ def problems(notebook: dict, host: str = "") -> list[str]:
     return [problem for problem, is_found in found.items() if is_found]
 
 
-def refresh(path: Path) -> None:
-    """Execute a notebook without its slow cells, and save it as `nbdev_clean` would."""
+def executed(path: Path) -> Any:
+    """A notebook with new outputs, cleaned as by `nbdev_clean`. Slow cells run only for a module's figures."""
     notebook = nbformat.read(path, as_version=4)
     code = [cell for cell in notebook.cells if cell.cell_type == "code"]
     for cell in code:
         cell.outputs = []
     resources = {"metadata": {"path": str(path.parent)}}
-    Client(notebook, kernel_name="python3", resources=resources, coalesce_streams=True, timeout=1200).execute()
+    client = Client(notebook, kernel_name="python3", resources=resources, coalesce_streams=True, timeout=1200)
+    client.draws_slow_figures = is_module(path)
+    client.execute()
     notebook.metadata.pop("widgets", None)
     for cell in code:
         trim(cell)
     clean_nb(notebook, allowed_cell_metadata_keys=["tags"])
-    if found := problems(notebook, socket.gethostname()):
+    return notebook
+
+
+def refresh(path: Path) -> None:
+    """Save a notebook with new outputs. Unless it is a chapter or a tutorial, a second execution must repeat them."""
+    notebook = executed(path)
+    found = problems(notebook, socket.gethostname(), max_bytes(path))
+    if not found and path not in {ROOT / name for name in WITH_OUTPUTS}:
+        pairs = enumerate(zip(notebook.cells, executed(path).cells), 1)
+        found = [f"the output of cell {k} differs between two executions" for k, (a, b) in pairs if a != b]
+    if found:
         sys.exit(f"{path.relative_to(ROOT)} was not saved: {'; '.join(found)}.")
     nbformat.write(notebook, path)
 
@@ -80,10 +104,11 @@ def refresh(path: Path) -> None:
 def main() -> None:
     """Refresh the notebooks that the command line names, or all."""
     os.environ |= {"IN_TEST": "1", "RSCD_LOG_STREAM": "stderr"}
-    notebooks = [ROOT / name for name in WITH_OUTPUTS]
-    for path in [Path(name).resolve() for name in sys.argv[1:]] or notebooks:
-        if path not in notebooks:
-            sys.exit(f"{path} is not committed with outputs; name a chapter or a tutorial.")
+    paths = [Path(name).resolve() for name in sys.argv[1:]]
+    for path in paths:
+        if path not in notebooks() or not max_bytes(path):
+            sys.exit(f"{path} is not committed with outputs; name a tutorial or a module's notebook.")
+    for path in paths or [path for path in notebooks() if has_outputs(path) and not is_added(path, ROOT)]:
         print(path.relative_to(ROOT), flush=True)
         refresh(path)
 

@@ -1,13 +1,15 @@
-"""Outputs in the repository: chapters and tutorials have small ones, and no other notebook has any."""
+"""Outputs in the repository: chapters and tutorials have them, other modules may, and the rest have none."""
 
 import json
 import re
 import tempfile
 import unittest
+from pathlib import Path
+from unittest.mock import patch
 
 import nbformat
-from execute import CHAPTERS, ROOT, TUTORIALS, WITH_OUTPUTS
-from outputs import problems, trim
+from execute import CHAPTERS, ROOT, TUTORIALS, has_outputs, notebooks
+from outputs import MAX_MODULE_BYTES, max_bytes, problems, refresh, trim
 from suite import PAGES
 
 from rscd_nb.exports import is_added
@@ -42,13 +44,33 @@ class Outputs(unittest.TestCase):
             self.assertNotIn("this notebook", (path.parent / target).read_text(), path.name)
 
     def test_outputs_can_be_committed(self):
-        for name in (name for name in WITH_OUTPUTS if not is_added(ROOT / name, ROOT)):
-            self.assertEqual(problems(json.loads((ROOT / name).read_text())), [], name)
+        for path in (path for path in notebooks() if has_outputs(path) and not is_added(path, ROOT)):
+            self.assertTrue(max_bytes(path), f"clear the outputs of {path}")
+            found = problems(json.loads(path.read_text()), limit=max_bytes(path))
+            self.assertEqual(found, [], f"clear the outputs, or run python .ci/outputs.py {path}")
 
-    def test_other_notebooks_have_none(self):
-        names = {str(path.relative_to(ROOT)) for path in (ROOT / "nbs").rglob("*.ipynb")}
-        others = [name for name in names - set(WITH_OUTPUTS) if not is_added(ROOT / name, ROOT)]
-        self.assertEqual([name for name in others if outputs_of(name)], [], "clear their outputs")
+    def test_modules_may_have_small_outputs(self):
+        names = ("distributed/engine", "distributed/topology", "start")
+        chapter, module, other = (max_bytes(ROOT / f"nbs/{name}.ipynb") for name in names)
+        self.assertTrue(chapter > module > other == 0)
+        self.assertIn("more than", problems(printing("x" * MAX_MODULE_BYTES), limit=module)[0])
+
+    def test_a_module_keeps_only_outputs_that_repeat(self):
+        with tempfile.TemporaryDirectory() as folder, patch("outputs.ROOT", Path(folder)):
+            path = Path(folder, "module.ipynb")
+
+            def write(*sources: str) -> None:
+                cells = [nbformat.v4.new_code_cell(source) for source in ("#| default_exp module", *sources)]
+                nbformat.write(nbformat.v4.new_notebook(cells=cells), path)
+
+            write("print(1)", "#| slow\nprint(2)", "#| slow\nprint('plt.show()')", "#| slurm\nprint('plt.show()')")
+            refresh(path)
+            texts = [output.text for cell in nbformat.read(path, 4).cells for output in cell.outputs]
+            self.assertEqual(texts, ["1\n", "plt.show()\n"])
+            write("import uuid\nprint(uuid.uuid4())")
+            with self.assertRaisesRegex(SystemExit, "cell 2 differs"):
+                refresh(path)
+            self.assertFalse(has_outputs(path))
 
     def test_paths_and_size_are_found(self):
         for text in ("saved in /tmp/tmpab12/run", "done\n/home/ada/roads", f"{ROOT}/nbs"):
