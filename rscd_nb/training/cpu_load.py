@@ -11,6 +11,7 @@ import os
 import time
 from collections.abc import Collection
 from contextlib import suppress
+from glob import glob
 from pathlib import Path
 
 # %% ../../nbs/training/cpu_load.ipynb #2e47d6f9
@@ -30,7 +31,7 @@ def cpu_ticks(cpus: Collection[int]) -> dict[str, int]:
 def process_ticks(roots: Collection[int]) -> dict[int, int]:
     "The user time of some processes and their descendants, by process id. Children that have ended are included."
     parents, ticks = {}, {}
-    for stat in Path("/proc").glob("[0-9]*/stat"):
+    for stat in map(Path, glob("/proc/[0-9]*/stat")):  # Path.glob raises if a process ends meanwhile
         with suppress(OSError, IndexError):  # it has just ended
             pid, fields = int(stat.parent.name), stat.read_bytes().rpartition(b")")[2].split()
             parents[pid], ticks[pid] = int(fields[1]), int(fields[11]) + int(fields[13])
