@@ -147,11 +147,6 @@ def change_texts(path: Path, change: Callable[[str], str]) -> None:
     path.write_text(json.dumps(notebook))
 
 
-def is_module(source: Path) -> bool:
-    """Whether a notebook is source of the package."""
-    return '"#| default_exp ' in source.read_text()
-
-
 def hide_from_search(path: Path) -> None:
     """Keep a notebook's page out of the search: there readers look for words of the manual."""
     notebook = json.loads(path.read_text())
@@ -170,7 +165,7 @@ def add_pages(tree: Path) -> None:
         change_texts(path, partial(relink, source=f"nbs/{page}", page=page, tree=tree))
         if not has_address:  # nbdev's links to the code of functions lead nowhere
             change_texts(path, partial(re.sub, r"\[source\]\(/blob/[^)]*\)\{[^}]*\}", ""))
-        if is_module(ROOT / "nbs" / page) and f"nbs/{page}" not in execute.CHAPTERS:
+        if execute.is_module(ROOT / "nbs" / page) and f"nbs/{page}" not in execute.WALKTHROUGH:
             hide_from_search(path)
     for name in (*OTHERS, *manual(), *REPORTS):
         add_markdown(name, tree)
@@ -259,7 +254,7 @@ def process_notebooks(tree: Path) -> None:
             sys.path.insert(0, str(ROOT))
             warnings.filterwarnings("ignore", "Found cells containing imports")  # pages.py finds those that do harm
             for path in sorted(tree.rglob("*.ipynb")):
-                hides_tests = is_module(path) and f"nbs/{path.relative_to(tree)}" not in execute.CHAPTERS
+                hides_tests = execute.is_module(path) and f"nbs/{path.relative_to(tree)}" not in execute.WALKTHROUGH
                 exec_nb(path, path, partial(SiteFilter, hides_tests))
             code = 0
         except Exception:

@@ -14,7 +14,7 @@ from nbdev.config import get_config
 
 ROOT = Path(__file__).resolve().parent.parent
 WIDGET = "application/vnd.jupyter.widget-view+json"
-CHAPTERS = (
+WALKTHROUGH = (  # the four chapters and the experiment that combines them
     "nbs/data/pipeline.ipynb",
     "nbs/models/resnet50.ipynb",
     "nbs/distributed/engine.ipynb",
@@ -22,7 +22,7 @@ CHAPTERS = (
     "nbs/experiments/train.ipynb",
 )
 TUTORIALS = tuple(sorted(f"nbs/tutorials/{path.name}" for path in (ROOT / "nbs/tutorials").glob("*.ipynb")))
-WITH_OUTPUTS = (*CHAPTERS, *TUTORIALS)  # always committed with outputs; the notebooks of other modules may be
+WITH_OUTPUTS = (*WALKTHROUGH, *TUTORIALS)  # always committed with outputs; the notebooks of other modules may be
 
 
 def notebooks() -> list[Path]:

@@ -8,7 +8,7 @@ from pathlib import Path
 from unittest.mock import patch
 
 import nbformat
-from execute import CHAPTERS, ROOT, TUTORIALS, has_outputs, notebooks
+from execute import ROOT, TUTORIALS, WALKTHROUGH, has_outputs, notebooks
 from outputs import MAX_MODULE_BYTES, max_bytes, problems, refresh, trim
 from suite import PAGES
 
@@ -29,7 +29,7 @@ class Outputs(unittest.TestCase):
     """`python .ci/outputs.py` writes what these tests ask for."""
 
     def test_chapters_have_a_figure(self):
-        for name in CHAPTERS:
+        for name in WALKTHROUGH:
             kinds = {kind for output in outputs_of(name) for kind in output.get("data", {})}
             self.assertIn("image/png", kinds, name)
 
