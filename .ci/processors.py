@@ -108,7 +108,8 @@ class HideTests(Processor):
                 cells += run
             elif outputs or cells[-1].cell_type == "markdown":
                 source = "\n\n".join(re.sub(r"(?m)^#\|.*\n", "", cell.source) for cell in run)
-                cells.append(mk_cell(f'#| code-fold: true\n#| code-summary: "Tests"\n{source}', outputs=outputs))
+                cells.append(mk_cell(f'#| code-fold: true\n#| code-summary: "Tests"\n{source}'))
+                cells[-1].outputs = outputs  # `mk_cell` would discard them
         self.nb.cells = cells
 
 

@@ -69,3 +69,12 @@ class Tests(unittest.TestCase):
         text = page("It holds:", "y = 2", LONG_TEST, "test_fail(f)")
         folded = f'It holds:\n#| code-fold: true\n#| code-summary: "Tests"\ny = 2\n\n{LONG_TEST}\n\ntest_fail(f)'
         self.assertTrue(text.endswith(folded), text)
+
+    def test_collapsed_tests_keep_their_outputs(self):
+        test = mk_cell(f"{LONG_TEST}\nprint(x)")
+        test.outputs = [{"output_type": "stream", "name": "stdout", "text": ["1\n"]}]
+        notebook = dict2nb(new_nb([mk_cell("# Title", "markdown"), mk_cell("1 + 1"), test]))
+        notebook.path_ = "module.ipynb"
+        SiteFilter(hides_tests=True)(notebook)
+        self.assertIn("code-fold: true", notebook.cells[-1].source)
+        self.assertEqual(["".join(output["text"]) for output in notebook.cells[-1].outputs], ["1\n"])
