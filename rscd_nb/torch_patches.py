@@ -136,11 +136,18 @@ class _Call:
         return type(None), ()
 
 # %% ../nbs/base/torch_patches.ipynb #c8885461
-def backward_pass_number() -> int:  # -1: none is running
-    "torch's number of the backward pass that is running."
+def backward_pass_reader() -> Callable[[], int]:
+    "Return the function that gives torch's number of the running backward pass, or -1."
     import torch
 
-    return torch._C._current_graph_task_id()
+    return torch._C._current_graph_task_id
+
+
+def is_profiling() -> bool:
+    "Whether a profiler records this thread."
+    import torch
+
+    return torch.autograd._profiler_enabled()
 
 
 def after_backward(callback: Callable[[], None]) -> None:

@@ -25,7 +25,7 @@ from .process_group import note_progress
 from .replicas import trained_parameters
 from .transport import Machine
 from ..compression import FlatBucket, in_memory_order, split_by_size
-from ...torch_patches import after_backward, backward_pass_number, storage_uses
+from ...torch_patches import after_backward, backward_pass_reader, storage_uses
 
 # %% ../../../nbs/distributed/comm/collectives.ipynb #7dafd691
 def _in_chunks(tensors: Sequence[Tensor], least: int = 2**20) -> list[list[Tensor]]:
@@ -353,7 +353,8 @@ class GradientMean:
     def before_forward(self, is_on: bool) -> None:
         "Set whether the next backward pass averages, and discard one that an exception interrupted."
         self.is_on = is_on
-        if backward_pass_number() == -1:  # no recomputation in the middle of a backward pass
+        running_pass = backward_pass_reader()
+        if running_pass() == -1:  # no recomputation in the middle of a backward pass
             self._next = None
 
     @torch.no_grad()
@@ -443,22 +444,23 @@ class BackwardPasses:
 
     def __init__(self, params: Iterable[Tensor], ended: Callable[[], None]) -> None:
         self.params = list(params)
+        self.finds_missing = True  # False: `missing` stays as it is
         self._ended = weakref.WeakMethod(ended)
         self.missing: list[int] = []  # indices of parameters without a local gradient in the latest pass
-        self._pass = -1  # autograd's id of the latest pass
-        me = weakref.ref(self)
-        self._hooks = [
-            p.register_post_accumulate_grad_hook(lambda _: (passes := me()) and passes._begin()) for p in self.params
-        ]
+        me, running_pass, latest = weakref.ref(self), backward_pass_reader(), -1
 
-    def _begin(self) -> None:
-        if (number := backward_pass_number()) != self._pass:
-            self._pass = number
-            after_backward(self._end)
+        def hook(_: Tensor) -> None:  # runs for every parameter, so it calls no Python function but once in a pass
+            nonlocal latest
+            if running_pass() != latest and (passes := me()):
+                latest = running_pass()
+                after_backward(passes._end)
+
+        self._hooks = [p.register_post_accumulate_grad_hook(hook) for p in self.params]
 
     def _end(self) -> None:
         "Queue `ended` behind the pass's other callbacks, such as that of `GradientMean`."
-        self.missing = [k for k, p in enumerate(self.params) if p.grad is None]
+        if self.finds_missing:
+            self.missing = [k for k, p in enumerate(self.params) if p.grad is None]
         after_backward(self._tell)
 
     def _tell(self) -> None:

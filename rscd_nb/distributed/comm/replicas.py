@@ -28,12 +28,25 @@ def shared_parameters(module: nn.Module) -> dict[str, Tensor]:
     return _not_ignored(module, module.named_parameters())
 
 
+def _add_modules(module: nn.Module, found: dict[nn.Module, None]) -> dict[nn.Module, None]:
+    "Add `module.modules()` to `found`, without composing their names."
+    if type(module).named_modules is not nn.Module.named_modules:
+        found |= dict.fromkeys(module.modules())
+        return found
+    found[module] = None
+    for child in module._modules.values():
+        if child is not None and child not in found:
+            _add_modules(child, found)
+    return found
+
+
 def shared_weights(module: nn.Module) -> list[Tensor]:
-    "The values of `shared_parameters`. Leaving out the names halves the time, which counts in every forward pass."
+    "The values of `shared_parameters`. Leaving out the names saves time in every forward pass."
     is_usual = type(module).named_parameters is nn.Module.named_parameters
     if not is_usual or getattr(module, "_ddp_params_and_buffers_to_ignore", ()):
         return list(shared_parameters(module).values())
-    return list({id(p): p for m in module.modules() for p in m._parameters.values() if p is not None}.values())
+    layers = _add_modules(module, {})
+    return list({id(p): p for m in layers for p in m._parameters.values() if p is not None}.values())
 
 
 def shared_buffers(module: nn.Module) -> dict[str, Tensor]:

@@ -9,6 +9,7 @@ __all__ = ['Pending', 'backend_for', 'swap', 'Exchange', 'MemoryExchange', 'open
 import os
 import platform
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import accumulate
@@ -26,6 +27,7 @@ from .gloo_route import Channel, GlooRoute, HostTransfer
 from .group_pool import GroupLease, GroupSpec
 from .process_group import World, gather, message_timeout
 from ..topology import Topology
+from ...torch_patches import is_profiling
 
 # %% ../../../nbs/distributed/comm/transport.ipynb #62df5626
 @dataclass
@@ -40,7 +42,7 @@ class Pending:
     def wait(self) -> None:
         "Wait until all messages have arrived. With NCCL, only the GPU waits. Repeated calls have no effect."
         works, self.works = self.works, []
-        with record_function("step/waiting"):
+        with record_function("step/waiting") if is_profiling() else nullcontext():
             for work in works:
                 work.wait()
 
@@ -79,6 +81,10 @@ def swap(
 ) -> list:  # work handles; wait for each exactly once
     "Start an asynchronous exchange of tensors with a peer."
     backend = backend_for(mine.device, group)
+    if mine.is_cpu and backend == "gloo":  # `batch_isend_irecv` makes the same two calls, after many checks
+        gloo: Any = group or dist.group.WORLD
+        member = dist.get_group_rank(gloo, peer)
+        return [gloo.recv([theirs], member, tag), gloo.send([mine], member, tag)]
     staged = is_gpu(mine.device) and backend == "gloo"
     out, arrived = (pinned_like(t) if staged else t for t in (mine, theirs))
     if staged:

@@ -11,7 +11,7 @@ import math
 import weakref
 from collections import defaultdict
 from collections.abc import Callable, Generator, Iterable, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import asdict
 from functools import cached_property
 from typing import Any, Protocol
@@ -87,7 +87,7 @@ class FlatParameters(FlatBucket):
         self.flat, self._places = flat, self.views(flat)
         self._pointers = [place.data_ptr() for place in self._places]
         self._lent: dict[int, weakref.ref] = {}  # the storages inside `flat`, by parameter
-        self._followed: tuple[list[int], list[Any]] = [], []  # the latest pointers; shapes and strides
+        self._followed: tuple[list[Any], ...] = [], [], []  # the parameters' latest pointers, shapes and strides
 
     def _move_flat(self) -> None:
         "Move `flat` to new memory, and leave the old memory to the tensors that refer to it."
@@ -96,7 +96,8 @@ class FlatParameters(FlatBucket):
 
     def follow_parameters(self) -> None:  # raises UserError
         "Adapt to parameters whose storage, strides or dtype have been replaced."
-        now = [p.data_ptr() for p in self.params], [(p.shape, p.stride()) for p in self.params]
+        params = self.params
+        now = list(map(Tensor.data_ptr, params)), [p.shape for p in params], list(map(Tensor.stride, params))
         if now == self._followed:
             return
         if why := self.unsupported_change():
@@ -140,7 +141,7 @@ class FlatParameters(FlatBucket):
     def _copied(self) -> dict[torch.dtype, list[int]]:
         "Indices of the parameters that do not share the memory of `flat`, by dtype."
         found = defaultdict(list)
-        pointers = [p.data_ptr() for p in self.params]
+        pointers = list(map(Tensor.data_ptr, self.params))
         if pointers == self._pointers:  # the usual case, several times in each step
             return found
         if pointers != self._followed[0]:
@@ -158,14 +159,15 @@ class FlatParameters(FlatBucket):
             spans.append(slice(start, self._starts[k + 1] if k + 1 < len(self._starts) else len(self.flat)))
         return spans
 
-    @torch.no_grad()
-    def read_weights(self) -> None:
-        "Copy the parameters that have their own memory into `flat`."
-        for dtype, numbers in self._copied.items():
-            if dtype.itemsize < 4:
-                self._read_high_bits(dtype, numbers)
-            else:
-                torch._foreach_copy_([self._places[k] for k in numbers], [self.params[k] for k in numbers])
+    def read_weights(self) -> bool:
+        "Copy the parameters that have their own memory into `flat`, and return whether there are any."
+        for dtype, numbers in (copied := self._copied).items():
+            with torch.no_grad():
+                if dtype.itemsize < 4:
+                    self._read_high_bits(dtype, numbers)
+                else:
+                    torch._foreach_copy_([self._places[k] for k in numbers], [self.params[k] for k in numbers])
+        return bool(copied)
 
     def _read_high_bits(self, dtype: torch.dtype, numbers: list[int]) -> None:
         "Copy 16-bit parameters into `flat`, keeping the low-order bits that only `flat` has."
@@ -179,7 +181,6 @@ class FlatParameters(FlatBucket):
         for at in parts:
             self.flat[at].add_(rounded[at])
 
-    @torch.no_grad()
     def write_weights(self) -> None:
         "Copy `flat` into the parameters that have their own memory."
         for dtype, numbers in self._copied.items():
@@ -338,13 +339,17 @@ class GossipBucket(FlatParameters, Renamed):
             if not is_training or self._followed_in != self.steps:  # they can change while the memory stays the same
                 self._followed_in = self.steps
                 self.follow_parameters()
-            self.edits.add(
-                self._changes.take_changes(not self._copied, self.steps if is_training else None), self.steps
-            )
+                are_in_flat = self._followed[0] == self._pointers or not self._copied
+            else:
+                are_in_flat = not self._copied
+            self.edits.add(self._changes.take_changes(are_in_flat, self.steps if is_training else None), self.steps)
+
+    def without_outer_step(self, at: slice, move: Callable[[], Tensor]) -> AbstractContextManager:
+        "Whatever happens to `flat[at]` inside, its edited weights only get the increment that `move` returns."
+        return self._moving_edited(at, move) if self.edits.plain else nullcontext()
 
     @contextmanager
-    def without_outer_step(self, at: slice, move: Callable[[], Tensor]) -> Generator[None]:
-        "Whatever happens to `flat[at]` inside, its edited weights only get the increment that `move` returns."
+    def _moving_edited(self, at: slice, move: Callable[[], Tensor]) -> Generator[None]:
         parts = [slice(max(span.start, at.start), min(span.stop, at.stop)) for span in self.spans(self.edits.plain)]
         parts = [part for part in parts if part.start < part.stop]
         moved = move().nan_to_num_(0, 0, 0).add_(self.flat[at]) if parts else self.flat

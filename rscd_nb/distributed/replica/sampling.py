@@ -9,8 +9,9 @@ __all__ = []
 import math
 from collections.abc import Sequence
 from itertools import accumulate
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -134,6 +135,24 @@ def _differ(a: Tensor, b: Tensor) -> Tensor:
     return a.view(torch.int32) != b.view(torch.int32)
 
 
+_Sample = Any  # a tensor on a GPU; an array on the CPU, because small operations take less time in NumPy
+
+
+def _as_sample(values: Tensor) -> _Sample:
+    if values.is_cpu and type(values) is not Tensor:  # a subclass may have no memory of its own
+        values = torch.empty(values.shape, dtype=values.dtype, device="cpu").copy_(values)
+    return values.numpy() if values.is_cpu else values
+
+
+def _as_tensor(sample: _Sample) -> Tensor:
+    return torch.from_numpy(sample) if isinstance(sample, np.ndarray) else sample
+
+
+def _counted(before: list[int], now: list[int]) -> list[int]:
+    "Given their versions, return the parameters on which torch has counted an in-place operation."
+    return [] if before == now else [k for k, (old, new) in enumerate(zip(before, now)) if old != new]
+
+
 class ChangeDetector:
     "Tells whether parameters have changed since `note` was called."
 
@@ -143,7 +162,7 @@ class ChangeDetector:
         flat: Tensor,  # float32, with a place for each parameter
         starts: Sequence[int],  # of these places
     ) -> None:
-        self._params, self._flat = params, flat
+        self._params, self._flat = params, _as_sample(flat)
         draw, indices = torch.Generator().manual_seed(0), []
         for size in (p.numel() for p in params):
             count = max(_OF_EACH, math.ceil(_WATCHED * size / len(flat)))
@@ -153,17 +172,28 @@ class ChangeDetector:
                 indices.append(torch.arange(size, device="cpu"))
         self._sampler, self._counts = Sampler(indices, flat.device), [len(at) for at in indices]
         offsets = [start + _offsets(at, p) for p, start, at in zip(params, starts, indices)]
-        self._in_flat = torch.cat(offsets).to(flat.device)
+        self._in_flat = _as_sample(torch.cat(offsets).to(flat.device))
         self._versions: list[int] = []
-        self.seen: Tensor | None = None
+        self.seen: _Sample | None = None
         self._answer: bool | None = None  # of the latest comparison that was read during training
         self._unread: tuple[int, HostCopy] | None = None  # a later comparison, and its step
-        self._step = torch.zeros(sum(self._counts), device=flat.device)  # the sample's change in the latest step
+        zeros = torch.zeros(sum(self._counts), device=flat.device)
+        self._around_step: tuple[_Sample, _Sample] = zeros, zeros  # before and after the latest optimizer step
         self._queue: list[tuple[int, list[int], HostCopy]] = []  # step, counted parameters, samples
         self._counted_in, self._is_finite = -2, True  # the latest step with counted changes; of the latest sample read
 
-    def _sample(self, are_in_flat: bool) -> Tensor:
-        return self._flat.index_select(0, self._in_flat) if are_in_flat else self._sampler(self._params)
+    def _sample(self, are_in_flat: bool) -> _Sample:
+        if not are_in_flat:
+            return _as_sample(self._sampler(self._params))
+        if isinstance(self._flat, np.ndarray):
+            return self._flat.take(self._in_flat, mode="wrap")  # the default mode takes longer
+        return self._flat.index_select(0, self._in_flat)
+
+    @property
+    def _step(self) -> Tensor:
+        "The sample's change in the latest optimizer step."
+        before, after = map(_as_tensor, self._around_step)
+        return after - before
 
     def note(
         self,
@@ -180,10 +210,12 @@ class ChangeDetector:
         "Return whether any parameter has changed."
         if self.seen is None:
             return False
-        if self._counted():
+        if _counted(self._versions, [p._version for p in self._params]):
             return True
-        differs = _differ(self._sample(are_in_flat), self.seen).any()
-        if step is None or not is_gpu(differs.device):
+        if isinstance(now := self._sample(are_in_flat), np.ndarray):
+            return now.tobytes() != self.seen.tobytes()
+        differs = _differ(now, self.seen).any()
+        if step is None:
             return bool(differs)
         if self._answer is None:
             self._answer = bool(differs)
@@ -197,16 +229,18 @@ class ChangeDetector:
         before = self.seen
         self.note(are_in_flat)
         if before is not None and self.seen is not None:
-            self._step = self.seen - before
+            self._around_step = before, self.seen
 
     def take_changes(self, are_in_flat: bool, step: int | None = None) -> dict[int, Change]:
         "Return the changed parameters by index, and call `note`. The arguments are those of `is_changed`."
-        before, counted = self.seen, self._counted()
+        before, versions = self.seen, self._versions
         self.note(are_in_flat)
         if before is None or self.seen is None:
             return {}
-        if not is_gpu(before.device):
-            return self._changes(counted, before, self.seen, self._step)
+        counted = _counted(versions, self._versions)
+        if isinstance(before, np.ndarray):
+            is_same = not counted and before.tobytes() == self.seen.tobytes()
+            return {} if is_same else self._changes(counted, _as_tensor(before), _as_tensor(self.seen), self._step)
         self._queue.append((step or 0, counted, HostCopy(torch.stack([before, self.seen, self._step]))))
         is_ordinary = step is not None and self._is_finite and (not counted or self._counted_in >= step - 1)
         self._counted_in = (step or 0) if counted else self._counted_in
@@ -216,10 +250,6 @@ class ChangeDetector:
             self._is_finite = bool(samples.value()[1].isfinite().all())
             changes |= self._changes(counted, *samples.value())
         return changes
-
-    def _counted(self) -> list[int]:
-        "Return the parameters on which torch has counted an in-place operation."
-        return [k for k, (p, version) in enumerate(zip(self._params, self._versions)) if p._version != version]
 
     def _changes(self, counted: list[int], before: Tensor, now: Tensor, step: Tensor) -> dict[int, Change]:
         is_broad = len(counted) > 1 and 2 * len(counted) >= len(self._params)
@@ -235,9 +265,11 @@ class ChangeDetector:
 
     def state_dict(self) -> dict[str, Tensor | None]:
         "Return the samples."
-        return {"seen": self.seen, "step": self._step}
+        return {"seen": None if self.seen is None else _as_tensor(self.seen), "step": self._step}
 
     def load_state_dict(self, state: dict[str, Tensor | None]) -> None:
         "Compare with saved samples from now on, so that loading the weights that they were taken from is no change."
-        seen, step = (t if t is None else t.to(self._flat.device) for t in (state.get("seen"), state.get("step")))
-        self.seen, self._step, self._versions, self._queue = seen, self._step if step is None else step, [], []
+        seen, step = (t if t is None else t.to(self._sampler.device) for t in (state.get("seen"), state.get("step")))
+        self.seen, self._versions, self._queue = None if seen is None else _as_sample(seen), [], []
+        if step is not None:
+            self._around_step = torch.zeros_like(step), step

@@ -8,6 +8,7 @@ __all__ = []
 # %% ../../../nbs/distributed/wrapper/loop_check.ipynb #f1d3999c
 import gc
 import math
+import operator
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -381,6 +382,10 @@ _WAYS_OUT = {
 }
 
 
+def _are_same(these: Sequence[Tensor], those: Sequence[Tensor]) -> bool:
+    return len(these) == len(those) and all(map(operator.is_, these, those))
+
+
 class GradientSharing:
     "Decides whether a model's ranks step with their local gradients, or fall back to All-Reduce."
 
@@ -432,7 +437,7 @@ class GradientSharing:
         self._is_synced = is_synced
         if self._may_stream:
             self._first_steps.forward()
-        if self._hooks is None or list(map(id, self._hooks.params)) != list(map(id, params)):
+        if self._hooks is None or not _are_same(self._hooks.params, params):
             if self._hooks:
                 self._hooks.close()
             self._hooks = BackwardPasses(params, self._end_backward)
@@ -455,8 +460,7 @@ class GradientSharing:
             self._first_steps.backward()
         if self._check is None:
             self._check = LoopCheck(self._hooks.params, self.minds_noise, self._trusts, self._may_stream)
-        is_watched = not self.against and (self.passes < 4 or _reports_after(self.passes + 1))  # 1, 2, 3, 7, 15, ...
-        if is_watched:
+        if is_watched := self._watches(self.passes):
             self._check.note_missing(self.passes, self._hooks.missing)
         if _reports_after(self.passes):
             self._decide(self._check, self._hooks.params)
@@ -467,7 +471,12 @@ class GradientSharing:
             self.bytes_sent += self.reducer.mean.bytes
         self._buffers.broadcast() if self.are_averaged else self._buffers.note()
         self._is_watching = (self._is_watching or is_watched) and not self.against
+        self._hooks.finds_missing = self._watches(self.passes + 1)
         self.note_gradients()
+
+    def _watches(self, number: int) -> bool:
+        "Return whether the gradients of a backward pass are checked."
+        return not self.against and (number < 4 or _reports_after(number + 1))  # 1, 2, 3, 7, 15, ...
 
     def _decide(self, check: LoopCheck, params: Sequence[Tensor]) -> None:
         "Enter or leave the fallback. All ranks see the same reports, so they decide alike."

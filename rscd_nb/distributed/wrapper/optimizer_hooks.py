@@ -10,7 +10,7 @@ import itertools
 import weakref
 from collections.abc import Callable
 from functools import cache, partial
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 
 import torch
 from torch import Tensor
@@ -41,13 +41,19 @@ class Monitor(Protocol):
     def end_step(self, optimizer: Optimizer) -> None: ...
 
 # %% ../../../nbs/distributed/wrapper/optimizer_hooks.ipynb #f6e6c0ab
+_Value = TypeVar("_Value")
 _numbers = itertools.count()
 _monitors: weakref.WeakValueDictionary[int, Monitor] = weakref.WeakValueDictionary()  # in the order of registration
 
 
+def _alive(values: weakref.WeakValueDictionary[int, _Value]) -> list[_Value]:
+    "`values.values()` in the order of insertion, without the guard that makes that iteration slow."
+    return [value for reference in values.valuerefs() if (value := reference()) is not None]
+
+
 def _monitors_of(optimizer: Optimizer) -> list[Monitor]:
     "Return the monitors of the models that an optimizer updates, in the same order on all workers."
-    return [monitor for _, monitor in sorted(_monitors.items()) if monitor.optimizers.is_trained_by(optimizer)]
+    return [monitor for monitor in _alive(_monitors) if monitor.optimizers.is_trained_by(optimizer)]
 
 
 def register_monitor(monitor: Monitor, model: object) -> None:
@@ -66,14 +72,14 @@ class _Step(dict):
         super().__init__(kwargs)
         self.optimizer = optimizer
         functions = hooked_steps(type(optimizer)) or [type(optimizer).step]
-        steps = list(self.running.values())
+        steps = _alive(self.running)
         own = [k for k, step in enumerate(steps) if step.optimizer is optimizer]
         if len(own) >= len(functions):  # no base class is left to step: these have raised, and a traceback holds them
             for step in steps[own[0] :]:
                 step.end()
             own = []
         self.is_torchs = functions[len(own)].__module__.startswith("torch.optim.")
-        around = {id(p) for step in self.running.values() for p in weights_of(step.optimizer)}
+        around = {id(p) for step in _alive(self.running) for p in weights_of(step.optimizer)}
         self.is_outermost = not around or around.isdisjoint(map(id, weights_of(optimizer)))
         self.running[id(self)] = self
 
@@ -141,10 +147,10 @@ def _clip_as_mean(
     clip: Callable, parameters: Any, max_norm: float, total_norm: Tensor, foreach: bool | None = None
 ) -> None:
     weights = [parameters] if isinstance(parameters, Tensor) else list(parameters)
-    for _, monitor in sorted(_monitors.items()):
+    for monitor in _alive(_monitors):
         total_norm = total_norm * monitor.correction.norm_ratio(weights)
     clip(weights, max_norm, total_norm, foreach)
-    for monitor in _monitors.values():
+    for monitor in _alive(_monitors):
         monitor.gradients.note_gradients()  # clipping is no reason to fall back
 
 
