@@ -346,6 +346,21 @@ class Quantized(Wire):
             x, rows = total[at], _blocks(at)
             self._take(x, nothing[: len(x)], carried[: len(x)].zero_(), codes[rows], scales[rows], share)
 
+    def _arrays(self, message: np.ndarray) -> tuple[np.ndarray, np.ndarray]:  # the codes, and the bits of the scales
+        width = BLOCK * self.bits // 8
+        codes = len(message) // (width + 2) * width
+        return message[:codes].reshape(-1, width), message[codes:].view(np.int16)
+
+    def encode_array(self, x: np.ndarray, known: np.ndarray, message: np.ndarray) -> None:
+        "`encode` for flat arrays, in a format that has CPU kernels."
+        kernels: Any = self._cpu_kernels()
+        kernels.encode(x.reshape(-1, BLOCK), known.reshape(-1, BLOCK), *self._arrays(message))
+
+    def add_array(self, total: np.ndarray, message: np.ndarray, share: float) -> None:
+        "`add` for flat arrays, in a format that has CPU kernels."
+        kernels: Any = self._cpu_kernels()
+        kernels.add(total.reshape(-1, BLOCK), *self._arrays(message), np.float32(share))
+
     def encode_in_operations(self, x: Tensor, known: Tensor, codes: Tensor, scales: Tensor) -> None:
         "Write the codes and scales of `x - known` with tensor operations, and update the reference copy `known`."
         change = (x - known).view(-1, BLOCK)
@@ -376,6 +391,7 @@ class Quantized(Wire):
         x.add_(torch.sub(theirs, mine, out=values.view(-1)), alpha=share)
 
 # %% ../../nbs/distributed/compression.ipynb #6afe130e
+@cache
 def _compiled(bits: int, middle: float, levels: int | None) -> _Kernels:
     "The CPU kernels of a format. numba is imported on first use."
     from rscd_nb.distributed.kernels import adder, encoder, mixer

@@ -9,9 +9,11 @@ __all__ = ['f32', 'i32', 'u8', 'as_bf16', 'positive', 'mean_size', 'largest', 'e
 from collections.abc import Callable
 from functools import cache
 from types import FunctionType
+from typing import Any
 
 import numpy as np
-from numba import njit
+from numba import float32, njit
+from numba.extending import intrinsic
 
 f32, i32, u8 = np.float32, np.int32, np.uint8
 
@@ -136,9 +138,81 @@ def adder(block: int, bits: int, middle: float) -> Callable:  # takes a sum, cod
 
 # %% ../../nbs/distributed/kernels.ipynb #8b7f242e
 @njit(cache=True, nogil=True)
+def change_to_send(weights: np.ndarray, reference: np.ndarray, error: np.ndarray) -> np.ndarray:
+    "What `Format.encode` compresses, on flat arrays."
+    return weights - reference + error
+
+
+@njit(cache=True, nogil=True)
 def feed_back(weights: np.ndarray, change: np.ndarray, decoded: np.ndarray, error: np.ndarray) -> None:
     "The error feedback of `Format.encode`, on flat arrays. `change` becomes the weights as they were sent."
     for i in range(len(weights)):
         left_out = change[i] - decoded[i]
         error[i] = np.copysign(min(abs(change[i] - left_out), abs(left_out)), left_out)
         change[i] = error[i] - left_out + weights[i]
+
+# %% ../../nbs/distributed/kernels.ipynb #55d22efc
+_LANES = 8  # floats in a vector register
+_fma: Any = intrinsic(lambda _, a, b, c: (float32(float32, float32, float32), lambda _, code, __, abc: code.fma(*abc)))
+
+
+@njit(cache=True, inline="always")
+def _dot(x: np.ndarray, y: np.ndarray, block: int, width: int, sums: np.ndarray) -> np.float32:
+    "Return the inner product of two blocks, added up in `width` partial sums."
+    for k in range(width):
+        total = f32(0)
+        for j in range(block // width):
+            total += x[j * width + k] * y[j * width + k]
+        sums[k % _LANES] = total if k < _LANES else sums[k % _LANES] + total
+    for k in range(1, _LANES):
+        sums[0] += sums[k]
+    return sums[0]
+
+
+@njit(cache=True, error_model="numpy")
+def _ramp(value: np.float32, limits: tuple[float, float]) -> np.float32:
+    low, high = limits
+    risen = (value - f32(low)) / f32(high - low)
+    return min(risen, f32(1)) if risen >= 0 else f32(0)
+
+# %% ../../nbs/distributed/kernels.ipynb #51761981
+@cache
+def adaptive_stepper(
+    block: int, bound: int, max_gain: float, cosine_range: tuple[float, float], noise_range: tuple[float, float]
+) -> Callable:
+    "Return the compiled function of `adaptive_step_on_cpu`."
+
+    def step(
+        weights: np.ndarray,  # (blocks, block) float32, as are the next three
+        sent: np.ndarray,
+        anchor: np.ndarray,
+        momentum: np.ndarray,
+        changes: np.ndarray,  # (members, blocks, block)
+        shares: np.ndarray,  # (members,)
+        beta: np.float32,
+    ) -> None:
+        mean, sums = np.empty(block, f32), np.empty(_LANES, f32)
+        for b in range(len(anchor)):
+            a, m, squares = anchor[b], momentum[b], f32(0)
+            mean[:] = 0
+            for k in range(len(shares)):
+                change, share = changes[k, b], shares[k]
+                for j in range(block):
+                    mean[j] = _fma(change[j], share, mean[j])
+                norm = np.sqrt(_dot(change, change, block, _LANES, sums))
+                squares = _fma(norm * norm, share, squares)
+            size = np.sqrt(_dot(mean, mean, block, _LANES, sums))
+            momentum_size = np.sqrt(_dot(m, m, block, _LANES, sums))
+            variance = np.maximum(squares - size * size, f32(0))
+            cosine = -_dot(mean, m, block, 4 * _LANES, sums) / (size * momentum_size)
+            noise = variance / (_fma(size, size, variance) * f32(1 - 1 / len(shares)))
+            gain = f32(max_gain) * (_ramp(cosine, cosine_range) * _ramp(noise, noise_range))
+            decay = _ramp(size / momentum_size, (0.0, 1 / bound)) * beta
+            for j in range(block):
+                decayed = m[j] * decay
+                a[j], m[j] = _fma(-gain, decayed, a[j] + mean[j]), decayed - mean[j]
+            own, old = weights[b], sent[b]
+            for j in range(block):
+                own[j] = own[j] - old[j] + a[j]
+
+    return _njit(step, block)

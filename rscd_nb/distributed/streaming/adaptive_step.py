@@ -8,6 +8,7 @@ __all__ = []
 # %% ../../../nbs/distributed/streaming/adaptive_step.ipynb #b968eacd
 from collections.abc import Callable, Sequence
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -61,3 +62,17 @@ def adaptive_step(
     m.mul_(_ramp(size / momentum_size, 0, 1 / _BOUND).mul_(beta))
     a.sub_(g).addcmul_(gain, m, value=-_MAX_GAIN)
     m.add_(g)
+
+# %% ../../../nbs/distributed/streaming/adaptive_step.ipynb #58d30f6f
+def adaptive_step_on_cpu(
+    arrays: Sequence[np.ndarray],  # (n,) each: the weights, their values when they left, the anchor and the momentum
+    changes: np.ndarray,  # (members, n), the replicas' weights minus the anchor
+    shares: Sequence[float],  # of the replicas in their mean
+    beta: float,  # the momentum factor
+) -> None:
+    "Take the adaptive step in place, and add the new anchor minus the values that left to the weights."
+    from rscd_nb.distributed.kernels import adaptive_stepper
+
+    step = adaptive_stepper(BLOCK, _BOUND, _MAX_GAIN, _COSINE_RANGE, _NOISE_RANGE)
+    rows = [array.reshape(-1, BLOCK) for array in arrays]
+    step(*rows, changes.reshape(len(shares), -1, BLOCK), np.array(shares, np.float32), np.float32(beta))

@@ -8,6 +8,7 @@ __all__ = []
 # %% ../../../nbs/distributed/streaming/auto_schedule.ipynb #fca0fd3b
 import math
 from dataclasses import asdict, dataclass, replace
+from functools import cache
 from typing import Any, NamedTuple
 
 from rscd_nb.distributed.replica.schedule import STREAM_BITS, Schedule
@@ -49,6 +50,7 @@ def choose_schedule(conditions: Conditions, weights: int, compression: str) -> S
     return Schedule(interval, overlap, compression, *default_outer_step(interval))
 
 # %% ../../../nbs/distributed/streaming/auto_schedule.ipynb #1445f409
+@cache
 def for_replicas(schedule: Schedule, replicas: int) -> Schedule:
     "The schedule that makes the best use of another's bytes."
     if replicas == 2 and schedule.compression == "int2" and 5 <= schedule.sync_every <= 12:

@@ -9,8 +9,9 @@ __all__ = []
 from collections.abc import Iterator, Sequence
 from functools import cache
 from itertools import groupby
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
@@ -18,6 +19,7 @@ from torch.nn.modules.conv import _ConvNd
 
 from rscd_nb.distributed.compression import BLOCK, WIRES, Quantized, Wire, WireSettings, encode_change, lay_out
 from rscd_nb.distributed.replica.schedule import STREAM_BITS
+from rscd_nb.distributed.streaming.adaptive_step import adaptive_step_on_cpu
 
 # %% ../../../nbs/distributed/streaming/fragment_format.ipynb #c76d0a53
 _NARROW, _MAX_NARROW_LAYERS, _LARGE = 32, 8, 2**19
@@ -42,20 +44,12 @@ def _least_formats(model: nn.Module) -> dict[int, str]:
 
 # %% ../../../nbs/distributed/streaming/fragment_format.ipynb #e1a46c56
 @cache
-def _wire(compression: str) -> Wire:
+def _wire(compression: str) -> Any:  # a `Wire`
     return WIRES[compression]([], WireSettings(compression))
 
 
-def _encode_compiled(wire: Wire, weights: Tensor, change: Tensor, error: Tensor) -> Tensor:
-    "Return the message of `change`, update `error`, and overwrite `change` by the weights that both stand for."
-    from rscd_nb.distributed.kernels import feed_back
-
-    message = wire.encode(change, [decoded := torch.zeros_like(change)], 0)
-    feed_back(weights.numpy(), change.numpy(), decoded.numpy(), error.numpy())
-    return message
-
-
 def _encode_in_operations(wire: Wire, weights: Tensor, change: Tensor, error: Tensor) -> Tensor:
+    "Return the message of `change`, update `error`, and overwrite `change` by the weights that both stand for."
     error.copy_(change)
     message = encode_change(wire, left_out := change)
     error.sub_(left_out).abs_()
@@ -64,6 +58,7 @@ def _encode_in_operations(wire: Wire, weights: Tensor, change: Tensor, error: Te
     return message
 
 # %% ../../../nbs/distributed/streaming/fragment_format.ipynb #4f9feacf
+@cache
 def _bytes(blocks: int, compression: str) -> int:
     return blocks * int(STREAM_BITS[compression] * BLOCK) // 8
 
@@ -124,12 +119,42 @@ class Format(NamedTuple):
         error: Tensor,  # error feedback, updated in place
     ) -> tuple[Tensor, Tensor]:  # the message, and the weights that it and the error stand for
         "Compress the difference between a fragment and its reference."
-        change, messages = (weights - reference).add_(error), []
-        for at, compression in self._spans():
-            is_compiled = isinstance(wire := _wire(compression), Quantized) and weights.device.type == "cpu"
-            encode = _encode_compiled if is_compiled else _encode_in_operations
-            messages.append(encode(wire, weights[at], change[at], error[at]))
+        if weights.is_cpu and self.has_kernels:
+            return self._encode_compiled(weights.numpy(), reference.numpy(), error.numpy())
+        change = (weights - reference).add_(error)
+        messages = [
+            _encode_in_operations(_wire(name), weights[at], change[at], error[at]) for at, name in self._spans()
+        ]
         return torch.cat(messages) if len(messages) > 1 else messages[0], change
+
+    @property
+    def has_kernels(self) -> bool:
+        "Whether the CPU has compiled kernels for this format. They take arrays, whose views cost less than a tensor's."
+        return all(isinstance(_wire(compression), Quantized) for _, compression in self.runs)
+
+    def _sections(self, message: Tensor) -> Iterator[tuple[Quantized, slice, np.ndarray]]:
+        "The compression of each run, its weights, and its part of a message."
+        array, stop = message.numpy(), 0
+        for (at, compression), run in zip(self._spans(), self.runs):
+            yield _wire(compression), at, array[stop : (stop := stop + _bytes(*run))]
+
+    def _encode_compiled(self, weights: np.ndarray, reference: np.ndarray, error: np.ndarray) -> tuple[Tensor, Tensor]:
+        from rscd_nb.distributed.kernels import change_to_send, feed_back
+
+        change, decoded = change_to_send(weights, reference, error), np.zeros(len(weights), np.float32)
+        message = torch.empty(self.bytes, dtype=torch.uint8, device="cpu")
+        for wire, at, section in self._sections(message):
+            wire.encode_array(change[at], decoded[at], section)
+        feed_back(weights, change, decoded, error)
+        return message, torch.from_numpy(change)
+
+    def decode(self, messages: Sequence[Tensor], size: int) -> np.ndarray:  # (messages, size)
+        "Decode messages on the CPU, if the format `has_kernels`."
+        decoded = np.zeros((len(messages), size), np.float32)
+        for k, message in enumerate(messages):
+            for wire, at, section in self._sections(message):
+                wire.add_array(decoded[k, at], section, 1.0)
+        return decoded
 
     def add(self, total: Tensor, message: Tensor, share: float) -> None:
         "Decode a message, and add `share` times its values to `total`."
@@ -139,6 +164,8 @@ class Format(NamedTuple):
 
 # %% ../../../nbs/distributed/streaming/fragment_format.ipynb #8399d91e
 def load_kernels(compression: str) -> None:
-    "Encode and decode one block on the CPU."
+    "Encode, decode and mix one block on the CPU."
     form, (weights, reference, error) = Format.uniform(BLOCK, compression), torch.zeros(3, BLOCK, device="cpu")
     form.add(reference, form.encode(weights, reference, error)[0], 1.0)
+    if form.has_kernels:
+        adaptive_step_on_cpu(list(np.zeros((4, BLOCK), np.float32)), np.zeros((2, BLOCK), np.float32), (0.5, 0.5), 0.0)

@@ -8,7 +8,7 @@ __all__ = []
 # %% ../../../nbs/distributed/streaming/pacer.ipynb #f02a8ace
 import math
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from statistics import fmean, median
 from typing import Any
@@ -136,7 +136,7 @@ class Pacer:
             self._probed_in = step
         return is_due
 
-    def end_step(self, step: int, weights: int, backlog: int = 0) -> None:
+    def end_step(self, step: int, weights: Callable[[], int], backlog: int = 0) -> None:
         "Count a step; read the replicas' times, or send this one's behind `backlog` fragments, if that is due."
         if step <= self._begins_in:
             self._begin_window(self._begins_in)
@@ -146,7 +146,7 @@ class Pacer:
             self.report.wait()
             replicas, self.report = [Measurement(*row) for row in torch.stack(self.report.messages).tolist()], None
             self._advisor.update([one.step for one in replicas], [one.wait for one in replicas])
-            self._decide(_combine(replicas), step, weights)
+            self._decide(_combine(replicas), step, weights())
         elif not self.report and self.steps.steps >= (_WINDOW if self.history else _FIRST_WINDOW):
             self.report = self._share(self._measure(step))
             self._read_in = (

@@ -16,7 +16,7 @@ from rscd_nb.distributed.comm.transport import Pending
 from rscd_nb.distributed.engine import outer_step
 from rscd_nb.distributed.replica.bucket import GossipBucket, saved_exchange
 from rscd_nb.distributed.replica.schedule import Schedule
-from rscd_nb.distributed.streaming.adaptive_step import adaptive_step, mean_and_variance
+from rscd_nb.distributed.streaming.adaptive_step import adaptive_step, adaptive_step_on_cpu, mean_and_variance
 from rscd_nb.distributed.streaming.fragment_format import Format
 
 # %% ../../../nbs/distributed/streaming/stream.ipynb #956aa39b
@@ -72,7 +72,17 @@ def mix_fragment(
 ) -> None:
     "Take the outer step of a fragment, and add its effect to the weights."
     at, schedule, messages = fragment.span, fragment.schedule, fragment.pending.messages
-    anchor = reference = bucket.wire_state[fragment.pending.group][0][at]
+    references, beta = bucket.wire_state[fragment.pending.group][0], schedule.outer_momentum or 0.0
+    if (
+        schedule.outer_lr is None
+        and "anchor" not in bucket.memory
+        and references.is_cpu
+        and fragment.format.has_kernels
+    ):
+        weights, *state = (t.numpy()[at] for t in (bucket.flat, references, bucket.memory["momentum"]))
+        changes = fragment.format.decode(messages, len(weights))
+        return adaptive_step_on_cpu([weights, fragment.sent.numpy(), *state], changes, shares, beta)
+    anchor = reference = references[at]
     if schedule.outer_lr is None:
         change, variance = mean_and_variance(messages, shares, fragment.format.add, reference)
     else:
@@ -86,7 +96,6 @@ def mix_fragment(
     if variance is None:
         outer_step(anchor, momentum, gradient, schedule)
     else:
-        beta = schedule.outer_momentum or 0.0
         adaptive_step(anchor, momentum, gradient, variance, len(messages), beta)
     bucket.flat[at].sub_(fragment.sent).add_(anchor)
 

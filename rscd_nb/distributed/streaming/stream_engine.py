@@ -154,7 +154,7 @@ class StreamEngine(GossipEngine):
             return
         stream.release()
         if stream.pacer:
-            stream.pacer.end_step(bucket.steps, self.load, stream.sent_ahead)
+            stream.pacer.end_step(bucket.steps, lambda: self.load, stream.sent_ahead)
         bucket.read_weights()
         if stream.sent_ahead:
             stream.sent_ahead -= 1
@@ -225,11 +225,12 @@ class StreamEngine(GossipEngine):
                 waiting.enter_context(meter.waiting())
             stream.in_flight[0].pending.wait()
         shares = self.shares(bucket, group)
-        bucket.read_weights()
+        has_copies = bucket.read_weights()
         fragment, me = stream.in_flight.pop(0), group.index(self.workers.model_rank)
         with bucket.without_outer_step(fragment.span, lambda: _move_to_mean(fragment, shares, me)):
             mix_fragment(bucket, fragment, shares)
-        bucket.write_weights()
+        if has_copies:
+            bucket.write_weights()
         bucket.pending = stream.oldest
 
     def before_forward(self, is_compiled: bool = False) -> bool:

@@ -34,13 +34,15 @@ class OptimizerBuckets:
 
     def is_trained_by(self, optimizer: Optimizer) -> bool:
         "Whether the optimizer holds parameters of this model."
+        if optimizer in self._stepped_by:
+            return True
         size = sum(len(group["params"]) for group in optimizer.param_groups)
-        if optimizer not in self._stepped_by and self._unrelated.get(optimizer) != size:
+        if self._unrelated.get(optimizer) != size:
             trained = set(map(id, trained_parameters(self._engine.module)))
             if any(id(p) in trained for p in weights_of(optimizer)):
                 return True
             self._unrelated[optimizer] = size
-        return optimizer in self._stepped_by
+        return False
 
     def buckets_of(self, optimizer: Optimizer) -> list[GossipBucket]:
         "Return the optimizer's buckets, creating them for parameters that are stepped for the first time."

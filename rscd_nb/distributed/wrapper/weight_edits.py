@@ -84,6 +84,8 @@ class WeightEdits:
         engine, buckets = self._engine, self._engine.buckets
         if passes == self._asked:  # one question per backward pass
             return
+        if not (was_loaded or any(b.edits.edited_in or b.edits.plain or b.edits.due for b in buckets)):
+            return
         windows = (max(_MIN_STEPS, _INTERVALS * engine.schedule_of(bucket).sync_every) for bucket in buckets)
         due = [bucket.edits.take_due(bucket.steps - window) for bucket, window in zip(buckets, windows)]
         if was_loaded:
