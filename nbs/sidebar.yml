@@ -127,6 +127,9 @@ website:
           - distributed/streaming/stream.ipynb
           - distributed/streaming/adaptive_step.ipynb
           - distributed/streaming/fragment_format.ipynb
+          - distributed/streaming/sparse_rule.ipynb
+          - distributed/streaming/sparse_format.ipynb
+          - distributed/streaming/sparse_kernels.ipynb
           - distributed/streaming/stream_mean.ipynb
           - distributed/streaming/auto_schedule.ipynb
           - distributed/streaming/pacer.ipynb

@@ -267,7 +267,7 @@ def run_command(
     ddp: Annotated[bool, typer.Option("--ddp", help="Keep DDP, as a baseline.")] = False,
     save_mean: Annotated[Optional[Path], typer.Option(parser=expand, metavar="FILE", help="Save the averaged model's state_dict at the end, without frozen weights if they are most of the model.")] = None,
     starts_workers: Annotated[bool, typer.Option("--starts-workers", help="The script spawns its workers with torch.multiprocessing.")] = False,
-    compression: Annotated[Optional[str], typer.Option("--compression", "--wire", metavar="FORMAT", help="fp32, bf16, int8, int4, int2 (default), lowrank or FILE.py:CLASS. For ddp-machines: fp32, bf16 (default), int8 or int4.")] = None,
+    compression: Annotated[Optional[str], typer.Option("--compression", "--wire", metavar="FORMAT", help="fp32, bf16, int8, int4, int2 (default), lowrank, sparse or FILE.py:CLASS. For ddp-machines: fp32, bf16 (default), int8 or int4.")] = None,
     compression_rank: Annotated[Optional[int], typer.Option("--compression-rank", "--wire-rank", metavar="N", help="Rank for lowrank and powersgd.", min=1)] = None,
     topology: Annotated[Optional[str], typer.Option(metavar="NAME", help="Gossip topology, e.g. ring (default: chosen by world size).")] = None,
     order: Annotated[Optional[str], typer.Option(help="Mix before the next forward pass (atc) or update (awc).")] = None,

@@ -121,7 +121,7 @@ class TrainConfig(_Frozen):
     # strategy
     strategy: str = Field("allreduce", description="allreduce, decent-dp, gossip, diloco, or FILE.py:CLASS.")
     topology: str = Field("one-peer-exp", description="For decentralized strategies: complete, ring, one-peer-exp, three-peer-exp (for many workers), alternating-exp-ring, random-matching, hyper-hypercube, or FILE.py:FUNCTION.")
-    wire: str = Field("fp32", description="Compression: fp32, bf16, int8, int4, int2; lowrank (gossip, or allreduce as PowerSGD); topk (diloco, as SparseLoCo); FILE.py:CLASS (gossip). decent-dp supports only fp32.")
+    wire: str = Field("fp32", description="Compression: fp32, bf16, int8, int4, int2; lowrank (gossip, or allreduce as PowerSGD); topk (diloco, as SparseLoCo); sparse (selects streaming gossip); FILE.py:CLASS (gossip). decent-dp supports only fp32.")
     wire_rank: int = Field(2, ge=1, description="Rank of lowrank compression.")
     sync_every: int = Field(1, ge=1, description="Steps between exchanges; above 1, allreduce is local SGD. auto (gossip, diloco): stream fragments on a schedule that follows the link; wire then defaults to int2.")
     order: Literal["awc", "atc"] = Field("awc", description="gossip: awc (adapt while communicating) overlaps an exchange with a whole step; atc (adapt then combine) completes it before its layers' next forward pass.")
@@ -202,6 +202,8 @@ class TrainConfig(_Frozen):
         values = {key: value for key, value in values.items() if key not in outer or str(value).strip().lower() not in NONE}
         if (every := values.get("sync_every", 1)) == "auto":
             return {"wire": "int2"} | values
+        if values.get("wire") == "sparse":
+            return dict.fromkeys(outer) | {"topology": "complete"} | values
         if values.get("strategy") == "gossip" and values.get("overlap") not in (None, 0, "0") and isinstance(every, int):
             return dict(zip(outer, (suited_outer_step if values.keys() & outer else default_outer_step)(every))) | values
         return values
@@ -209,7 +211,7 @@ class TrainConfig(_Frozen):
     @property
     def streams(self) -> bool:
         "Whether one fragment of the model is sent in every step."
-        return self.sync_every == "auto" or (self.strategy == "gossip" and self.overlap > 0)
+        return self.sync_every == "auto" or (self.strategy == "gossip" and (self.overlap > 0 or self.wire == "sparse"))
 
     @field_validator("rounds_per_step", "sync_every", mode="wrap")
     @classmethod
@@ -240,6 +242,8 @@ class TrainConfig(_Frozen):
                 raise ValueError("sync_every auto measures a link, and simulated workers have none; set sync_every and overlap, such as 10 and 2")
             if chosen := [key for key in ("overlap", "fragments", "outer_lr", "outer_momentum") if getattr(self, key) != LATER[key]]:
                 raise ValueError(f"sync_every auto chooses {chosen[0]} itself; leave it out, or give a number of steps")
+        if self.wire == "sparse" and self.strategy != "gossip":
+            raise ValueError(f"wire sparse is for gossip, not for {self.strategy}; set strategy=gossip, or another wire")
         if self.streams and self.second_moment in SHARED:
             raise ValueError(f"second_moment {self.second_moment} cannot be streamed, as with overlap or sync_every auto; set second_moment=local")
         if self.val_crop > self.val_resize:

@@ -592,7 +592,7 @@ WIRES = {"fp32": Wire, "bf16": Bf16, "int8": Int8, "int4": Int4, "int2": Int2, "
 
 def find_wire(name: str, option: str = "train.wire") -> type[Wire]:
     "Return the class for a key of `WIRES` or for FILE.py:CLASS. Errors name the user's `option`."
-    wire = find(option, name, WIRES)
+    wire = find(option, name, WIRES | {"sparse": Wire})  # only streams send it, and they use no `Wire` of a bucket
     if not (isinstance(wire, type) and issubclass(wire, Wire)):
         raise UserError(
             f"{option} {name} is not a subclass of rscd_nb.distributed.compression.Wire; derive your class from it."

@@ -106,7 +106,8 @@ class GossipDataParallel(DDPInterface):
         init_sync: Whether all ranks start from the weights and buffers of rank 0.
         process_group: The ranks that train the model. Default: all.
         bucket_cap_mb: MiB of weights per message. Default: one message.
-        compression: "fp32", "bf16", "int8", "int4", "int2", "lowrank", or "FILE.py:CLASS".
+        compression: "fp32", "bf16", "int8", "int4", "int2", "lowrank", "FILE.py:CLASS", or "sparse", which selects
+            streaming gossip among all replicas.
         compression_rank: The rank of "lowrank".
         topology: A name or a `Topology`. Default: chosen by the number of ranks.
         workers_per_node: Default: as launched by torchrun.

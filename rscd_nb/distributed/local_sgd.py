@@ -155,6 +155,8 @@ class DiLoCoDataParallel(GossipDataParallel):
         **options: Any,  # other arguments of GossipDataParallel
     ) -> None:  # raises UserError on all workers
         refuse_options("local SGD and DiLoCo", options.keys() & ONLY_GOSSIP)
+        if compression == "sparse":
+            raise UserError("compression sparse is for gossip; choose topk for local SGD and DiLoCo.")
         self.outer_options = {"outer_lr": outer_lr, "outer_momentum": outer_momentum}
         self.outer_options |= {"fragments": fragments, "overlap": overlap}
         exchange: dict[str, Any] = {"sync_every": sync_every, "compression": compression, "topology": "complete"}

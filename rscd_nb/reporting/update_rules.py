@@ -25,6 +25,7 @@ from .run_set import RunSet, about, either
 # %% ../../nbs/reporting/update_rules.ipynb #23c65e48
 _MEAN_GRADIENT = r"x \leftarrow x - u\left(\frac{1}{n} \sum_{j} g_j\right)"
 _AWC = r"x_i \leftarrow \sum_{j} W_{ij}\, x_j - u(g_i)"
+_SPARSE = "Streaming gossip (sparse)"
 RULES = {  # by name: what the method does, and its formula
     "All-Reduce": (
         "averages the gradients of all workers in every step, as PyTorch's DistributedDataParallel does. "
@@ -68,6 +69,12 @@ RULES = {  # by name: what the method does, and its formula
         "and otherwise with momentum) is applied to their average, and the worker adds its progress since sending.",
         r"x_i \leftarrow o\left(\sum_{j} W_{ij}\, \tilde{x}_j\right) + (x_i - \tilde{x}_i)",
     ),
+    _SPARSE: (
+        "gives each worker its own model, and sends the largest changes $q_j$ of one fragment to all workers in each "
+        "step while training continues. They move a shared anchor $a$. A worker's weights are the anchor, a fading "
+        r"error $e_i$ of the changes that it has not sent, and its progress since it sent the copy $\tilde{x}_i$.",
+        r"a \leftarrow a + \frac{1}{n} \sum_{j} q_j, \qquad x_i \leftarrow a + e_i + (x_i - \tilde{x}_i)",
+    ),
 }
 
 
@@ -78,11 +85,19 @@ def rule_of(factors: dict) -> str:
         return "All-Reduce" if every == 1 else "Local SGD"
     if strategy == "diloco" and every == "auto":
         return "Streaming DiLoCo"
+    if factors["wire"] == "sparse":
+        return _SPARSE
     if strategy == "gossip" and (every == "auto" or factors["overlap"]):
         return "Streaming gossip"
     if strategy == "gossip":
         return f"Gossip (adapt-{'then-combine' if factors['order'] == 'atc' else 'while-communicate'})"
     return {"diloco": "DiLoCo"}.get(strategy, strategy)
+
+
+def _rule_used(row: Row) -> str:
+    "`rule_of`, with the choice that an automatic schedule has made."
+    chosen = [schedule.get("compression") for schedule in row.runs[0].record.get("schedules") or ()]
+    return _SPARSE if "sparse" in chosen else rule_of(row.factors)
 
 # %% ../../nbs/reporting/update_rules.ipynb #fbee523e
 def _compression(factors: dict) -> str:
@@ -92,6 +107,7 @@ def _compression(factors: dict) -> str:
         "lowrank": f"compressed to factors of rank {factors['wire_rank']}"
         + " (PowerSGD)" * (factors["strategy"] == "allreduce"),
         "topk": "compressed by top-k sparsification",
+        "sparse": "reduced to the largest of every 32 values",
         **{f"int{bits}": f"quantized to {bits} bits per value" for bits in (2, 4, 8)},
     }
     return formats.get(wire, f"compressed by {plain(wire)}")
@@ -139,7 +155,7 @@ def _options_text(rows: Sequence[Row]) -> str:
 def has_topology(row: Row) -> bool:
     "Whether a row's workers average with the peers of a topology."
     is_built_in = row.factors["strategy"] in ("gossip", "decent-dp") and row.factors["workers"] > 1
-    return is_built_in or "rounds" in row.runs[0].record
+    return (is_built_in or "rounds" in row.runs[0].record) and _rule_used(row) != _SPARSE
 
 
 def topology_of(run: Run) -> Topology | None:
@@ -210,8 +226,8 @@ def methods_section(report: RunSet) -> Iterator[Block]:
         "In each step, worker $i$ of $n$ computes the gradient $g_i$ of its own mini-batch at its weights $x_i$. "
         "We write $u(g)$ for the optimizer's update, including the learning rate."
     )
-    for rows in grouped(report.rows, lambda row: rule_of(row.factors)):
-        name = rule_of(rows[0].factors)
+    for rows in grouped(report.rows, _rule_used):
+        name = _rule_used(rows[0])
         text, formula = RULES.get(name, (f"is a custom strategy, defined in {plain(name.rpartition(':')[0])}.", ""))
         yield paragraph(f"**{plain(own_name(name))}**", text, _options_text(rows))
         yield formula and f"$$\n{formula}\n$$"

@@ -148,7 +148,7 @@ class Exchange:
         self.rank, self._all = world.rank, process_group
         self._ranks = ranks or dist.get_process_group_ranks(process_group or dist.group.WORLD)  # global ranks
         self._received: dict[int, list[Tensor]] = {}  # receive buffers by channel, reused to avoid allocations
-        self.enqueues_by_nccl = backend == "nccl" and not route
+        self.enqueues_by_nccl, self._is_gloo = backend == "nccl" and not route, backend == "gloo"
 
         everyone = tuple(range(world.size))
         larger = sorted({g for groups in topology.rounds for g in groups if len(g) > 2})
@@ -198,27 +198,32 @@ class Exchange:
 
     def enqueue(self, message: Tensor, group: tuple[int, ...]) -> Pending:
         "Like `start`, but with new receive buffers, so that any number of exchanges may be pending."
-        pending = self.start(message, group)
-        del self._received[0]
-        return pending
+        return self.prepare(message, group)()
 
     def prepare(self, message: Tensor, group: tuple[int, ...]) -> Callable[[], Pending]:
         "Like `enqueue`, but return a function that starts the exchange. With gloo, it queues nothing on the device."
-        start = self._prepare(message, group, 0, False)
+        start = self._prepare(message, group, 0, False, is_queued=True)
         del self._received[0]
         return start
 
-    def _prepare(self, message: Tensor, group: tuple[int, ...], channel: int, is_sum: bool) -> Callable[[], Pending]:
+    def _prepare(
+        self, message: Tensor, group: tuple[int, ...], channel: int, is_sum: bool, is_queued: bool = False
+    ) -> Callable[[], Pending]:
         "Allocate the receive buffers, and return the function that starts the exchange."
         if self._has_route or (self._by_gloo and not is_sum):
             return self._through_host(message, group, channel, is_sum)
-        room = self._room(message, channel, len(group) if len(group) > 2 and not is_sum else 1)
-        if len(group) > 2:
+        if len(group) > 2 and not (is_queued and self._is_gloo):
+            room = self._room(message, channel, 1 if is_sum else len(group))
             return partial(_share, message, group, self._groups[group], is_sum, room)
-        me, theirs = group.index(self.rank), room[0]
-        messages = [message, theirs] if me == 0 else [theirs, message]
-        send = partial(swap, message, theirs, self._ranks[group[1 - me]], self._channels[channel], channel)
-        return lambda: Pending(group, messages, send(), message.nbytes)
+        peers, via = [member for member in group if member != self.rank], self._channels[channel]
+        inbox = dict(zip(peers, self._room(message, channel, len(peers))))
+        messages = [inbox.get(member, message) for member in group]
+
+        def swap_with_each() -> Pending:  # one latency, where gloo's all-gather has one for each peer
+            works = [work for peer in peers for work in swap(message, inbox[peer], self._ranks[peer], via, channel)]
+            return Pending(group, messages, works, message.nbytes * len(peers))
+
+        return swap_with_each
 
     def _through_host(
         self, message: Tensor, group: tuple[int, ...], channel: int, is_sum: bool
@@ -463,10 +468,12 @@ class MachineExchange(Exchange):
         super().__init__(topology, world, machine.timeout, channels, ranks=machine.firsts, route=route, beside=beside)
         self.machine = machine
 
-    def _prepare(self, message: Tensor, group: tuple[int, ...], channel: int, is_sum: bool) -> Callable[[], Pending]:
+    def _prepare(
+        self, message: Tensor, group: tuple[int, ...], channel: int, is_sum: bool, is_queued: bool = False
+    ) -> Callable[[], Pending]:
         machine = self.machine
         if machine.is_first:
-            start = super()._prepare(message, group, channel, is_sum)
+            start = super()._prepare(message, group, channel, is_sum, is_queued)
         else:
             messages = self._empty(message, group, channel, is_sum)
             start = partial(Pending, group, messages, [], _size(message, group, is_sum))

@@ -278,6 +278,7 @@ class GossipBucket(FlatParameters, Renamed):
         self.mixing_weight: Callable[[tuple[int, ...], int], float] = lambda group, rank: 1.0  # for unequal machines
         self.send_buffer: Tensor | None = None  # the previous message, whose memory is reused
         self.may_change = False  # whether a script may edit the weights while they are in flight
+        self.is_adaptive = True  # whether its optimizer divides by a second moment
         self.is_sent_late = False  # sent at the next forward pass, because the loop edits weights after each step
         self.edits = EditLog()
         self._followed_in = -1  # the latest step in which shapes and strides were compared

@@ -74,7 +74,7 @@ def check_count(name: str, value: Any, least: int = 1) -> None:  # raises UserEr
 
 def check_takes_rank(compression: str) -> None:  # raises UserError
     "Refuse a rank for a compression that has none."
-    if compression in WIRES and compression != "lowrank":
+    if compression in WIRES | STREAM_BITS and compression != "lowrank":
         raise UserError(f"compression_rank has no effect with compression {compression}; omit it, or choose lowrank.")
 
 # %% ../../../nbs/distributed/replica/options.ipynb #8827d4d8
@@ -111,8 +111,11 @@ class GossipOptions:
         return cls(**{name: getattr(cfg, OTHER_NAMES.get(name, name)) for name in names})
 
     def set_stream(self, **given: Any) -> None:  # raises UserError
-        "Take gossip's `overlap`, `outer_lr` and `outer_momentum`. Any that is not None selects a stream."
-        if given := {name: value for name, value in given.items() if value is not None}:
+        "Take gossip's `overlap`, `outer_lr` and `outer_momentum`. Any of them selects a stream, as does `sparse`."
+        given = {name: value for name, value in given.items() if value is not None}
+        if self.compression == "sparse" and not self.is_auto:
+            vars(self).update({"outer_lr": None, "outer_momentum": None} | given, streams=True)
+        elif given:
             if self.is_auto:
                 raise UserError(f"sync_every='auto' chooses {min(given)} itself; omit it, or give a number of steps.")
             check_count("sync_every", self.sync_every)
@@ -128,6 +131,8 @@ class GossipOptions:
             raise UserError("a stream of fragments takes one gossip round per step; omit rounds_per_step.")
         if self.overlap > self.sync_every:
             raise UserError(f"an overlap of {self.overlap} steps exceeds the interval; lower it, or raise sync_every.")
+        if self.compression == "sparse" and not self.is_auto and (self.outer_lr, self.outer_momentum) != (None, None):
+            raise UserError("compression sparse has its own outer step; omit outer_lr and outer_momentum.")
         if self.outer_lr is not None and not (0 < self.outer_lr < math.inf and (self.outer_momentum or 0) < 1):
             given = f"{self.outer_lr} and {self.outer_momentum}"
             raise UserError(f"outer_lr must be positive and outer_momentum below 1, not {given}.")

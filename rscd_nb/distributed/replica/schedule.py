@@ -9,7 +9,7 @@ __all__ = []
 from typing import NamedTuple
 
 # %% ../../../nbs/distributed/replica/schedule.ipynb #0d731069
-STREAM_BITS = {"fp32": 32, "bf16": 16, "int8": 8.125, "int4": 4.125, "int2": 2.125}  # formats that can be cut
+STREAM_BITS = {"fp32": 32, "bf16": 16, "int8": 8.125, "int4": 4.125, "int2": 2.125, "sparse": 0.25}  # per weight
 OUTER_WARM_UP = 30  # exchanges; momentum from the large first changes of a training would overshoot
 ADAPTIVE_WARM_UP, ADAPTIVE_MOMENTUM = 45, 0.8
 
@@ -20,7 +20,7 @@ class Schedule(NamedTuple):
     sync_every: int = 1
     overlap: int = 0
     compression: str = "int2"
-    outer_lr: float | None = 1.0  # None: the adaptive outer step
+    outer_lr: float | None = 1.0  # None: the adaptive outer step, or the sparse stream's own
     outer_momentum: float | None = 0.0  # None: the adaptive step's own
 
     def should_send(self, step: int, phase: int) -> bool:

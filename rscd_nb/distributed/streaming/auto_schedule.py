@@ -35,11 +35,16 @@ class Conditions:
         return weights * STREAM_BITS[compression] / 8 / self.bandwidth
 
 
+def _with_default_step(interval: int, overlap: int, compression: str) -> Schedule:
+    outer_lr, outer_momentum = (None, None) if compression == "sparse" else default_outer_step(interval)
+    return Schedule(interval, overlap, compression, outer_lr, outer_momentum)
+
+
 def choose_schedule(conditions: Conditions, weights: int, compression: str) -> Schedule:
     "The schedule for sending so many weights in each interval, with at least the bits of `compression`."
     step, latency, transfer = conditions.step, conditions.latency, conditions.transfer(weights, compression)
     if transfer + latency <= _BEFORE_UPDATE * step:
-        return Schedule(1, 1, compression)
+        return _with_default_step(1, 1, compression)
     interval = min(max(2, math.ceil(transfer / step / _LOAD)), MAX_INTERVAL)
     transit = latency + transfer / interval + _DEVIATIONS * conditions.jitter
     overlap = min(math.ceil(transit / max(step, transfer / interval)), MAX_OVERLAP)
@@ -47,7 +52,7 @@ def choose_schedule(conditions: Conditions, weights: int, compression: str) -> S
     spare = min(step, overlap * step - transit)
     if compression == "int2" and conditions.transfer(weights, "int4") / interval <= _LOAD * spare:
         compression = "int4"
-    return Schedule(interval, overlap, compression, *default_outer_step(interval))
+    return _with_default_step(interval, overlap, compression)
 
 # %% ../../../nbs/distributed/streaming/auto_schedule.ipynb #1445f409
 @cache
@@ -56,6 +61,15 @@ def for_replicas(schedule: Schedule, replicas: int) -> Schedule:
     if replicas == 2 and schedule.compression == "int2" and 5 <= schedule.sync_every <= 12:
         return Schedule(2 * schedule.sync_every, schedule.overlap, "int4", *default_outer_step(2 * schedule.sync_every))
     return schedule
+
+# %% ../../../nbs/distributed/streaming/auto_schedule.ipynb #1b024754
+SPARSE_REPLICAS = range(3, 9)
+
+
+def prefers_sparse(sparse: Schedule, dense: Schedule) -> bool:
+    "Whether the first of two schedules for the same conditions is expected to reach a lower loss."
+    longest = max(min(dense.sync_every - 1, 8), min(dense.sync_every // 2, 20))
+    return dense.has_outer_step and sparse.sync_every <= longest
 
 # %% ../../../nbs/distributed/streaming/auto_schedule.ipynb #4650b25c
 def with_outer_step(schedule: Schedule) -> Schedule:

@@ -20,6 +20,7 @@ from torch.nn.modules.conv import _ConvNd
 from rscd_nb.distributed.compression import BLOCK, WIRES, Quantized, Wire, WireSettings, encode_change, lay_out
 from rscd_nb.distributed.replica.schedule import STREAM_BITS
 from rscd_nb.distributed.streaming.adaptive_step import adaptive_step_on_cpu
+from rscd_nb.distributed.streaming.sparse_format import add_sparse
 
 # %% ../../../nbs/distributed/streaming/fragment_format.ipynb #c76d0a53
 _NARROW, _MAX_NARROW_LAYERS, _LARGE = 32, 8, 2**19
@@ -83,6 +84,11 @@ class Format(NamedTuple):
         "This format, with `compression` wherever that has more bits."
         runs = groupby(self.runs, lambda run: max(run[1], compression, key=STREAM_BITS.__getitem__))
         return Format([(sum(blocks for blocks, _ in same), name) for name, same in runs])
+
+    @property
+    def is_sparse(self) -> bool:
+        "Whether this is the format of a sparse stream, which is the same for all weights."
+        return any(compression == "sparse" for _, compression in self.runs[:1])
 
     @property
     def bytes(self) -> int:
@@ -158,6 +164,8 @@ class Format(NamedTuple):
 
     def add(self, total: Tensor, message: Tensor, share: float) -> None:
         "Decode a message, and add `share` times its values to `total`."
+        if self.is_sparse:
+            return add_sparse(total, message, share)
         parts = message.split([_bytes(*run) // message.element_size() for run in self.runs])
         for (at, compression), part in zip(self._spans(), parts):
             _wire(compression).add(total[at], part, share)

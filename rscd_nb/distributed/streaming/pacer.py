@@ -31,6 +31,7 @@ from rscd_nb.distributed.streaming.auto_schedule import (
     Measurement,
     choose_schedule,
     for_replicas,
+    prefers_sparse,
     with_outer_step,
 )
 from rscd_nb.distributed.streaming.script_collectives import CollectiveTimer, Site, advice_by_cure
@@ -74,6 +75,10 @@ _PATIENCE = 3  # windows
 _named: set[str] = set()  # the cures that any pacer of this process has named
 
 
+def _new_controller(conditions: Conditions, load: Callable[[str], int], compression: str) -> Controller:
+    return Controller(compression, conditions, choose_schedule(conditions, load(compression), compression))
+
+
 class Pacer:
     "Keeps the schedule of one stream. All workers call its methods in the same steps."
 
@@ -82,9 +87,10 @@ class Pacer:
         workers: Workers,
         bucket: GossipBucket,  # whose transport also carries the reports of two replicas
         advisor: SpeedAdvisor,
-        weights: int,  # sent per interval, counted in `compression`
+        load: Callable[[str], int],  # the weights that are sent per interval, counted in a compression
         compression: str,  # with the fewest bits that it may choose
         needs_outer_step: bool = False,
+        may_be_sparse: bool = False,
     ) -> None:
         self._workers, self._exchange = workers, bucket.exchange
         if workers.models > 2:  # the bucket's topology may have no group of all replicas
@@ -101,7 +107,14 @@ class Pacer:
         self._begin_window(0)
         assert workers.link
         conditions = Conditions(_TYPICAL_STEP, *workers.link)
-        self.controller = Controller(compression, conditions, choose_schedule(conditions, weights, compression))
+        self._given = self.controller = _new_controller(conditions, load, compression)
+        if may_be_sparse and self._given.schedule.has_outer_step:
+            # until the first measurement decides, because a stream cannot become sparse without an exact mean
+            self.controller = _new_controller(conditions, load, "sparse")
+
+    def undo_sparse(self) -> None:
+        "Use the compression that was given, for a saved stream that was not sparse."
+        self.controller = self._given
 
     @property
     def schedule(self) -> Schedule:
@@ -136,7 +149,7 @@ class Pacer:
             self._probed_in = step
         return is_due
 
-    def end_step(self, step: int, weights: Callable[[], int], backlog: int = 0) -> None:
+    def end_step(self, step: int, load: Callable[[str], int], backlog: int = 0) -> None:
         "Count a step; read the replicas' times, or send this one's behind `backlog` fragments, if that is due."
         if step <= self._begins_in:
             self._begin_window(self._begins_in)
@@ -146,30 +159,36 @@ class Pacer:
             self.report.wait()
             replicas, self.report = [Measurement(*row) for row in torch.stack(self.report.messages).tolist()], None
             self._advisor.update([one.step for one in replicas], [one.wait for one in replicas])
-            self._decide(_combine(replicas), step, weights())
+            self._decide(_combine(replicas), step, load)
         elif not self.report and self.steps.steps >= (_WINDOW if self.history else _FIRST_WINDOW):
             self.report = self._share(self._measure(step))
             self._read_in = (
                 step + 1 + backlog + min(self.controller.schedule.overlap * self._workers.models, 4 * _WINDOW)
             )
 
-    def _decide(self, measured: Measurement, step: int, weights: int) -> None:
+    def _decide(self, measured: Measurement, step: int, load: Callable[[str], int]) -> None:
         controller, before, self.is_blocked = self.controller, self.schedule, measured.is_blocked
         if self.is_blocked and self._workers.link:
             measured = measured._replace(byte_time=1 / self._workers.link.bandwidth)
         self._name_collective(measured)
         if self.history:
-            controller.update(measured, weights)
+            controller.update(measured, load(controller.compression))
         else:
-            controller.conditions = replace(controller.conditions, step=measured.step, jitter=measured.jitter)
-            controller.schedule = choose_schedule(controller.conditions, weights, controller.compression)
+            self._choose_first(replace(controller.conditions, step=measured.step, jitter=measured.jitter), load)
         if self.schedule != before or not self.history:
             self._begin_window(step + before.overlap + 1)
-            self.history.append(_entry(step, self.schedule, controller.conditions))
+            self.history.append(_entry(step, self.schedule, self.controller.conditions))
             self._log("INFO", _CHOICE.format(label=self.label, schedule=self.schedule, **self.history[-1]))
         elif _is_capped(controller, measured) and not (self._has_warned or self.label):
             self._has_warned = True
             self._log("WARNING", _CAPPED.format(100 * measured.wait / (measured.wait + measured.step)))
+
+    def _choose_first(self, conditions: Conditions, load: Callable[[str], int]) -> None:
+        "Choose the first measured schedule, and decide for good whether the stream is sparse."
+        self.controller = _new_controller(conditions, load, self.controller.compression)
+        if self.controller.compression == "sparse":
+            given = _new_controller(conditions, load, self._given.compression)
+            self.controller = self.controller if prefers_sparse(self.controller.schedule, given.schedule) else given
 
     def _name_collective(self, measured: Measurement) -> None:
         "Warn once if the script's collectives have taken over a tenth of the time in some windows in a row."

@@ -6,18 +6,21 @@
 __all__ = []
 
 # %% ../../../nbs/distributed/streaming/stream.ipynb #4fb8adc1
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from rscd_nb.distributed.comm.transport import Pending
+from rscd_nb.distributed.compression import BLOCK
 from rscd_nb.distributed.engine import outer_step
 from rscd_nb.distributed.replica.bucket import GossipBucket, saved_exchange
 from rscd_nb.distributed.replica.schedule import Schedule
 from rscd_nb.distributed.streaming.adaptive_step import adaptive_step, adaptive_step_on_cpu, mean_and_variance
 from rscd_nb.distributed.streaming.fragment_format import Format
+from rscd_nb.distributed.streaming.sparse_rule import SparseState, gain_after, mix_in_operations, send_in_operations
 
 # %% ../../../nbs/distributed/streaming/stream.ipynb #956aa39b
 class Position(NamedTuple):
@@ -98,6 +101,35 @@ def mix_fragment(
     else:
         adaptive_step(anchor, momentum, gradient, variance, len(messages), beta)
     bucket.flat[at].sub_(fragment.sent).add_(anchor)
+
+# %% ../../../nbs/distributed/streaming/stream.ipynb #e54ed6a3
+def _sparse_state(bucket: GossipBucket, at: slice, kind: Callable[[Tensor], Any]) -> list[Any]:
+    "The fields of a `SparseState`, as tensors or as arrays."
+    ((anchor,),), memory = bucket.wire_state.values(), bucket.memory
+    rows = [kind(t)[at].reshape(-1, BLOCK) for t in (bucket.flat, anchor, memory["error"])]
+    return [*rows, kind(memory["agreement"])[at.start // BLOCK : at.stop // BLOCK]]
+
+
+def encode_sparse_fragment(bucket: GossipBucket, at: slice) -> tuple[Tensor, Tensor]:
+    "Return the message of some weights, and a copy of them."
+    for edited in bucket.spans(bucket.edits.plain):
+        bucket.memory["agreement"][edited.start // BLOCK : edited.stop // BLOCK].fill_(1)
+    gain, sent = gain_after(bucket.steps, bucket.is_adaptive), bucket.flat[at].clone()
+    if not sent.is_cpu:
+        return send_in_operations(SparseState(*_sparse_state(bucket, at, Tensor.detach)), gain), sent
+    from rscd_nb.distributed.streaming.sparse_kernels import send_compiled
+
+    return torch.from_numpy(send_compiled(*_sparse_state(bucket, at, Tensor.numpy), gain)), sent
+
+
+def mix_sparse_fragment(bucket: GossipBucket, fragment: Fragment, shares: Sequence[float], me: int) -> None:
+    "Move the shared anchor by the mean of the messages, and the weights with it."
+    at, sent, words = fragment.span, fragment.sent.view(-1, BLOCK), torch.stack(fragment.pending.messages)
+    if not sent.is_cpu:
+        return mix_in_operations(SparseState(*_sparse_state(bucket, at, Tensor.detach)), sent, words, shares, me)
+    from rscd_nb.distributed.streaming.sparse_kernels import mix_compiled
+
+    mix_compiled(*_sparse_state(bucket, at, Tensor.numpy), sent.numpy(), words.numpy(), np.float32(shares), me)
 
 # %% ../../../nbs/distributed/streaming/stream.ipynb #a6b0bb7d
 class SavedMean(NamedTuple):

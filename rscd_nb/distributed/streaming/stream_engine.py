@@ -22,11 +22,21 @@ from rscd_nb.distributed.comm.transport import Pending
 from rscd_nb.distributed.compression import BLOCK
 from rscd_nb.distributed.engine import GossipEngine
 from rscd_nb.distributed.replica.bucket import GossipBucket
+from rscd_nb.distributed.replica.options import default_topology
 from rscd_nb.distributed.replica.schedule import STREAM_BITS, Schedule
+from rscd_nb.distributed.streaming.auto_schedule import SPARSE_REPLICAS
 from rscd_nb.distributed.streaming.fragment_format import Format, load_kernels
 from rscd_nb.distributed.streaming.held_exchange import HeldExchange
 from rscd_nb.distributed.streaming.pacer import Pacer
-from rscd_nb.distributed.streaming.stream import Fragment, Position, SavedMean, mix_fragment
+from rscd_nb.distributed.streaming.sparse_rule import AGREEMENT_RANGE
+from rscd_nb.distributed.streaming.stream import (
+    Fragment,
+    Position,
+    SavedMean,
+    encode_sparse_fragment,
+    mix_fragment,
+    mix_sparse_fragment,
+)
 from rscd_nb.methods import suited_outer_step
 
 # %% ../../../nbs/distributed/streaming/stream_engine.ipynb #9e189ffb
@@ -40,6 +50,13 @@ class Stream:
     in_flight: list[Fragment] = field(default_factory=list)  # the oldest first
     sent_ahead: int = 0  # fragments of the coming steps that have left in a probe
     mean: SavedMean | None = None  # of the latest evaluation
+    is_sparse: bool = False  # whether the bucket has the sparse stream's state
+
+    def format(self, compression: str) -> Format:
+        "The format of the whole bucket under a schedule with this compression."
+        if compression == "sparse":
+            return Format.uniform(self.least.boundary(1, 1), compression)
+        return self.least.at_least(compression)
 
     @property
     def oldest(self) -> Pending | None:
@@ -63,15 +80,24 @@ class Stream:
             "in_flight": [fragment.state() for fragment in self.in_flight],
             "sent_ahead": self.sent_ahead,
             "least": self.least.runs,
+            "is_sparse": self.is_sparse,
         }
 
     def load_state_dict(self, state: dict[str, Any], step: int, device: torch.device) -> None:
         "Resume after a step."
+        self.is_sparse, is_to_be_sparse = state.get("is_sparse", False), self.is_sparse
+        if self.pacer and state["pacer"]:
+            self.pacer.load_state_dict(state["pacer"], step)
+        elif self.pacer and not self.is_sparse:
+            self.pacer.undo_sparse()
+        if not self.is_sparse and (self.pacer.schedule.compression == "sparse" if self.pacer else is_to_be_sparse):
+            raise UserError(
+                "the gossip state was saved with a compression other than sparse; resume with the same options, "
+                "or load only the model and the optimizer."
+            )
         self.position, self.sent_ahead, self.mean = Position(*state["position"]), state["sent_ahead"], None
         self.least = Format(state["least"]) if "least" in state else Format.uniform(self.least.boundary(1, 1))
         self.in_flight = [Fragment.from_state(saved, device) for saved in state["in_flight"]]
-        if self.pacer and state["pacer"]:
-            self.pacer.load_state_dict(state["pacer"], step)
 
     def close(self) -> None:
         "Leave the pacer's process groups. All workers must call it."
@@ -97,36 +123,63 @@ class StreamEngine(GossipEngine):
     def plan_buckets(self, named: Sequence[tuple[str, Tensor]]) -> list[tuple[list[tuple[str, Tensor]], int]]:
         return [(list(named), 0)]
 
+    @property
+    def _may_be_sparse(self) -> bool:
+        "Whether `auto` may choose the sparse stream, which replaces the default compression and topology."
+        options, replicas = self.options, self.workers.models
+        is_default = options.topology is None or self.topology.name == default_topology(replicas)
+        return replicas in SPARSE_REPLICAS and options.compression == "int2" and is_default
+
     @contextmanager
     def loading_kernels(self) -> Generator[None]:
         with ThreadPoolExecutor(1) as background:
             if self.workers.device.type == "cpu" and self.workers.link:
-                background.submit(load_kernels, self.options.compression)
+                background.submit(_load_kernels, self.options.compression, self._may_be_sparse)
             yield
 
     def begin_exchanges(self, bucket: GossipBucket, reference: Tensor | None = None, groups: Any = None) -> None:
         if bucket.moment:
             raise UserError("an optimizer that shares its second moment cannot stream fragments; use Adam or AdamW.")
-        start, rank = bucket.flat if reference is None else reference, self.workers.model_rank
-        bucket.wire_state = {group: [start.clone()] for group in self.topology.groups_of(rank)}
-        bucket.memory = {name: torch.zeros_like(start) for name in ("momentum", "error")}
-        if len(set(self.topology.rounds)) > 1:
-            bucket.memory["anchor"] = start.clone()
-        pacer = stream_of(bucket).pacer if bucket.stream else None
-        if not pacer and self.options.is_auto and self.workers.models > 1:
-            pacer = Pacer(
-                self.workers, bucket, self.speed_advisor, self.load, self.options.compression, self.needs_outer_step
-            )
+        pacer, options = stream_of(bucket).pacer if bucket.stream else None, self.options
+        if not pacer and options.is_auto and self.workers.models > 1:
+            choices = options.compression, self.needs_outer_step, self._may_be_sparse
+            pacer = Pacer(self.workers, bucket, self.speed_advisor, self.load, *choices)
             pacer.label = "" if bucket in self.buckets[:1] else f" of {bucket.names[0]} and others"
         bucket.stream, bucket.pending = Stream(Format.needed_by(self.module, bucket.params), pacer), None
+        self._allocate(bucket, bucket.flat if reference is None else reference)
 
-    @property
-    def load(self) -> int:
-        "The most that a replica sends per interval, counted in weights of the compression that the user chose."
+    def _allocate(self, bucket: GossipBucket, start: Tensor) -> None:
+        "Create the state that the bucket's schedule needs, from weights that all replicas know."
+        stream, bucket.memory = stream_of(bucket), {"error": torch.zeros_like(start)}
+        stream.is_sparse = self.schedule_of(bucket).compression == "sparse"
+        if stream.is_sparse:
+            bucket.wire_state = {tuple(range(self.workers.models)): [start.clone()]}
+            bucket.memory["agreement"] = start.new_full((len(start) // BLOCK, 1), AGREEMENT_RANGE[1])  # no boost yet
+            return
+        bucket.wire_state = {group: [start.clone()] for group in self.topology.groups_of(self.workers.model_rank)}
+        bucket.memory["momentum"] = torch.zeros_like(start)
+        if len(set(self.topology.rounds)) > 1:
+            bucket.memory["anchor"] = start.clone()
+
+    def _leave_sparse(self, bucket: GossipBucket) -> None:
+        "Continue in the topology's groups, with the shared anchor as their reference."
+        self.finish_exchanges(bucket)
+        ((anchor,),), stream = bucket.wire_state.values(), stream_of(bucket)
+        stream.position, stream.sent_ahead = Position(), 0
+        self._allocate(bucket, anchor)
+
+    def load(self, compression: str) -> int:
+        "The most that a replica sends per interval, counted in weights of this compression."
+        if compression == "sparse":
+            return (self.workers.models - 1) * sum(len(bucket.flat) for bucket in self.buckets)
         peers = max(len(group) for groups in self.topology.rounds for group in groups) - 1
         least = [stream_of(b).least if b.stream else Format.needed_by(self.module, b.params) for b in self.buckets]
-        compression = self.options.compression
         return peers * int(8 * sum(form.at_least(compression).bytes for form in least) / STREAM_BITS[compression])
+
+    def shares(self, bucket: GossipBucket, group: tuple[int, ...]) -> list[float]:
+        if stream_of(bucket).is_sparse and (machine := self.workers.machine) and not self._shares.get(bucket):
+            return [images / sum(machine.images) for images in machine.images]
+        return super().shares(bucket, group)
 
     def schedule_of(self, bucket: GossipBucket) -> Schedule:
         "The schedule under which a bucket's next fragment leaves."
@@ -154,19 +207,23 @@ class StreamEngine(GossipEngine):
             return
         stream.release()
         if stream.pacer:
-            stream.pacer.end_step(bucket.steps, lambda: self.load, stream.sent_ahead)
+            stream.pacer.end_step(bucket.steps, self.load, stream.sent_ahead)
+        schedule = self.schedule_of(bucket)
+        if stream.is_sparse and schedule.compression != "sparse":
+            self._leave_sparse(bucket)
         bucket.read_weights()
         if stream.sent_ahead:
             stream.sent_ahead -= 1
             return
-        schedule = self.schedule_of(bucket)
         position = stream.position.recut(schedule.sync_every)
         if position.number == 0:
             self.renew_machine(bucket)
             bucket.rounds += 1
         count, parts = self._next_parts(bucket, position, schedule)
         group = self.topology.peers(self.workers.model_rank, position.cycle + position.number)
-        if schedule.outer_lr is None and self.workers.models > 2:  # the adaptive step is for a pair
+        if stream.is_sparse:
+            (group,) = bucket.wire_state
+        elif schedule.outer_lr is None and self.workers.models > 2:  # the adaptive step is for a pair
             outer_lr, outer_momentum = suited_outer_step(schedule.sync_every)
             schedule = schedule._replace(outer_lr=outer_lr, outer_momentum=outer_momentum)
         if len(group) > 1 and parts:
@@ -178,7 +235,7 @@ class StreamEngine(GossipEngine):
     ) -> tuple[int, list[tuple[slice, int]]]:  # the number of fragments; each message's weights, and when it is due
         pacer, due = stream_of(bucket).pacer, bucket.steps + schedule.overlap
         count = max(1, min(schedule.sync_every // 2, schedule.sync_every - schedule.overlap))
-        span = position.span(form := stream_of(bucket).least.at_least(schedule.compression), count)
+        span = position.span(form := stream_of(bucket).format(schedule.compression), count)
         middle = (span.start + span.stop) // (2 * BLOCK) * BLOCK
         fits = position.number + count <= position.fragments and span.start < middle
         if pacer and fits and pacer.should_probe(bucket.steps):
@@ -196,8 +253,11 @@ class StreamEngine(GossipEngine):
             self._mix_oldest(bucket)
             bucket.read_weights()
         tensors = bucket.flat, bucket.wire_state[group][0], bucket.memory["error"]
-        forms = [stream.least.at_least(schedule.compression).of(at) for at, _ in parts]
-        encoded = [form.encode(*(t[at] for t in tensors)) for (at, _), form in zip(parts, forms)]
+        forms = [stream.format(schedule.compression).of(at) for at, _ in parts]
+        encoded = [
+            encode_sparse_fragment(bucket, at) if stream.is_sparse else form.encode(*(t[at] for t in tensors))
+            for (at, _), form in zip(parts, forms)
+        ]
         for (at, due), form, (message, sent) in zip(parts, forms, encoded):
             is_held = stream.pacer and stream.pacer.is_blocked and self._may_hold(bucket)
             exchange: Any = bucket.exchange
@@ -228,7 +288,10 @@ class StreamEngine(GossipEngine):
         has_copies = bucket.read_weights()
         fragment, me = stream.in_flight.pop(0), group.index(self.workers.model_rank)
         with bucket.without_outer_step(fragment.span, lambda: _move_to_mean(fragment, shares, me)):
-            mix_fragment(bucket, fragment, shares)
+            if stream.is_sparse:
+                mix_sparse_fragment(bucket, fragment, shares, me)
+            else:
+                mix_fragment(bucket, fragment, shares)
         if has_copies:
             bucket.write_weights()
         bucket.pending = stream.oldest
@@ -253,6 +316,15 @@ class StreamEngine(GossipEngine):
     def end_overlap(self) -> None:
         for stream in map(stream_of, self.buckets):
             stream.in_flight = [fragment._replace(due=0) for fragment in stream.in_flight]
+
+
+def _load_kernels(compression: str, may_be_sparse: bool) -> None:
+    if compression != "sparse":
+        load_kernels(compression)
+    if compression == "sparse" or may_be_sparse:
+        from rscd_nb.distributed.streaming.sparse_kernels import load_sparse_kernels
+
+        load_sparse_kernels()
 
 
 def _start_timed(send: Callable[[], Pending], pacer: Pacer | None, due: int, is_probe: bool) -> Pending:

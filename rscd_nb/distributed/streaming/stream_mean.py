@@ -63,12 +63,15 @@ def _all_to_all(engine: GossipEngine, bucket: GossipBucket, messages: Sequence[T
 
 
 def _mean_of_many(engine: GossipEngine, bucket: GossipBucket, shares: Sequence[float]) -> Tensor:
-    "The previous mean plus the mean of all replicas' differences from it."
-    n, size, previous = len(shares), len(bucket.flat), stream_of(bucket).mean
-    assert previous
-    base = previous.weights.to(bucket.flat.device)
+    "The shared anchor or the previous mean, plus the mean of all replicas' differences from it."
+    n, size, stream = len(shares), len(bucket.flat), stream_of(bucket)
+    if stream.is_sparse:
+        base, compression = bucket.wire_state[tuple(range(n))][0], "int4"
+    else:
+        assert stream.mean
+        base, compression = stream.mean.weights.to(bucket.flat.device), "int8"
     change = torch.nn.functional.pad(bucket.flat - base, (0, -size % (n * BLOCK))).view(n, -1)
-    form, total = Format.uniform(change.shape[1], "int8"), torch.zeros_like(change[0])
+    form, total = Format.uniform(change.shape[1], compression), torch.zeros_like(change[0])
     zeros = torch.zeros_like(total)
     for message, share in zip(_all_to_all(engine, bucket, [_encode(form, part, zeros) for part in change]), shares):
         form.add(total, message, share)
@@ -119,7 +122,8 @@ def _mean_of(
     if stream.mean and stream.mean.checksums == checksums and (may_round or stream.mean.is_exact):
         return stream.mean.weights.to(workers.device)
     is_pair = workers.models == 2
-    has_base = len({report.progress for report in reports}) == 1 if is_pair else stream.mean is not None
+    are_in_step = len({report.progress for report in reports}) == 1
+    has_base = are_in_step if is_pair or stream.is_sparse else stream.mean is not None
     exact = sorted(set().union(*(report.edited for report in reports)))
     if may_round := may_round and has_base and len(exact) < len(bucket.params):
         sizes = workers.machine.sizes if workers.machine else [1] * workers.size

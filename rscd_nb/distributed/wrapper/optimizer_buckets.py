@@ -16,6 +16,7 @@ from torch.optim import Optimizer
 from rscd_nb.distributed.comm.replicas import shared_parameters, trained_parameters
 from rscd_nb.distributed.engine import GossipEngine
 from rscd_nb.distributed.replica.bucket import GossipBucket, LayerBuckets, SharedMoment, describe_layouts
+from rscd_nb.distributed.replica.noise import remembers_squares
 from rscd_nb.distributed.wrapper.loop_check import optimizers_of, shares_moment
 
 # %% ../../../nbs/distributed/wrapper/optimizer_buckets.ipynb #91e3cdab
@@ -51,6 +52,8 @@ class OptimizerBuckets:
         if known != ids:  # a new optimizer, or its trained parameters have changed
             buckets = self._divide(set(ids), optimizer)
             self._stepped_by[optimizer] = ids, buckets
+            for bucket in buckets:
+                bucket.is_adaptive = remembers_squares(optimizer)
         return buckets
 
     def _divide(self, ids: set[int], optimizer: Optimizer) -> list[GossipBucket]:
