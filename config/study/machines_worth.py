@@ -32,7 +32,7 @@ BATCH = {"GPT": 4, "CIFAR-10": 32}  # per machine
 FIRST_RATE = {"GPT": 4e-3, "CIFAR-10": 16e-3}  # where the tuning starts
 SCHEDULES: dict[int, dict[str, Any]] = {  # by machines: what sync_every="auto" chooses in `measure_step_times`
     2: {"wire": "int4", "sync_every": 18, "overlap": 2},
-    4: {"wire": "int2", "sync_every": 9, "overlap": 2},
+    4: {"wire": "sparse", "sync_every": 3, "overlap": 2},
 }
 
 

@@ -31,6 +31,7 @@ from rscd_nb.models.gpt import encode, random_batch
 
 TABLE = Path("runs/sparse_stream.csv")
 RESNET50, STEP, LATENCY = 23_600_000, 0.07, 0.02  # weights; seconds
+PAYLOAD = 0.96  # of a link's bandwidth, without the headers of TCP
 BATCH, ALPHA = {"GPT": 4, "CIFAR-10": 16}, 0.3  # per replica; of the Dirichlet distribution
 ADAMW: dict[str, Any] = {"optimizer": "adamw", "beta2": 0.95, "weight_decay": 0.05}
 
@@ -89,7 +90,7 @@ def schedule_keys(compression: str, replicas: int, mbit: int) -> dict[str, Any]:
     """The keys of a configuration with the schedule of ResNet-50 on this link."""
     topology = "complete" if compression == "sparse" else default_topology(replicas)
     peers = max(len(group) for groups in make_topology(topology, replicas).rounds for group in groups) - 1
-    schedule = choose_schedule(Conditions(STEP, mbit * 1e6 / 8, LATENCY), peers * RESNET50, compression)
+    schedule = choose_schedule(Conditions(STEP, PAYLOAD * mbit * 1e6 / 8, LATENCY), peers * RESNET50, compression)
     return {"topology": topology, "wire": compression, "sync_every": schedule.sync_every, "overlap": schedule.overlap}
 
 

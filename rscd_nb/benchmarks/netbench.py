@@ -34,12 +34,14 @@ def _block(
     from rscd_nb.benchmarks.steps import set_up, time_steps
 
     smaller = link_scale(scale, method.get("wire"))
+    limit = mbit and mbit / smaller / dilation, smaller
     if world.rank == 0:
-        net.limit(None)
+        net.limit(*limit) if method.get("sync_every") == "auto" else net.limit(None)  # auto measures it in the set-up
+    dist.barrier()
     parallel, images, labels = set_up(method, base, world, sleep=dilation * sleep, scale=scale)
     dist.barrier()
     if world.rank == 0:
-        net.limit(mbit and mbit / smaller / dilation, smaller)
+        net.limit(*limit)
     dist.barrier()
     sent = net.bytes_sent(world.rank)
     timed = time_steps(parallel, images, labels, seconds, dilation * delays[:, world.rank])

@@ -16,7 +16,7 @@ from rscd_nb.distributed.compression import BLOCK
 from rscd_nb.distributed.streaming.sparse_format import GROUPS, decode_sparse, encode_sparse
 
 # %% ../../../nbs/distributed/streaming/sparse_rule.ipynb #904c0b64
-KEEP, FADE = 0.3, 0.03  # k with full boost; 1 - f
+KEEP, FADE = 0.2, 0.04  # k with full boost; 1 - f
 AGREEMENT_RANGE, AGREEMENT_RATE = (0.2, 0.5), 0.1  # in which the boost falls from 1 to 0; of its moving average
 MAX_ERROR, IDLE_ERROR = 8.0, 3.0  # in units of the progress: above them, the boost and the fading decrease
 TYPICAL_LARGEST = 2.3 / BLOCK**0.5  # the largest of 32 normal values, over the norm of a block of them
@@ -28,7 +28,7 @@ def gain_after(
     is_adaptive: bool,  # whether it divides by a second moment, which noise inflates
 ) -> float:
     "The gain with full boost. It starts at 1, because the first changes of a training are large."
-    return 1 + 0.5 * min(1.0, steps / 100) + 2 * min(1.0, steps / 2400) * is_adaptive
+    return 1 + 0.5 * min(1.0, steps / 200) + 2 * min(1.0, steps / 1800) * is_adaptive
 
 
 class SparseState(NamedTuple):
