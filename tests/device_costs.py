@@ -22,6 +22,7 @@ ROWS = {  # of the table in docs/gpus.md
     "PowerSGD": "powersgd",
     "gossip": "gossip",
     "streaming gossip": "stream",
+    "streaming gossip, `sparse`": "sparse_stream",
     "gossip's fallback, `int4`": "unknown_optimizer",
     "local SGD": "local_sgd",
     "DiLoCo": "diloco",

@@ -93,6 +93,14 @@ class PretendCounts(unittest.TestCase):
             self.assertLessEqual(many["kernels"], 120, dtype)
             self.assertEqual(many["waits"], 0, dtype)
 
+    def test_sparse_stream_has_few_kernels_and_copies(self) -> None:
+        cases = {"step": partial(added, "sparse_stream", torch.float32, (161, 1, 128))}
+        results = Results("pretend", cases | {"memory": memory_of("sparse_stream")}, 4, 1)
+        step, memory = largest(results["step"]), largest(results["memory"])
+        self.assertLessEqual(step["kernels"], 200)
+        self.assertEqual(step["waits"], 0)
+        self.assertLessEqual(memory["lasting"], 11.5)  # the anchor, the error, and two fragments in flight
+
     def test_memory(self) -> None:
         results = Results("pretend", {setting: memory_of(setting) for setting in ("gossip", "diloco", "local_sgd")})
         gossip, diloco, local_sgd = (largest(results[setting]) for setting in ("gossip", "diloco", "local_sgd"))

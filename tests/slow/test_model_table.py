@@ -28,6 +28,7 @@ METHODS: dict[str, Callable[[nn.Module], Any]] = {
     "DDP": partial(parallelize, method="ddp"),
     "gossip": parallelize,
     "stream": partial(parallelize, sync_every=6, overlap=2, compression="int4"),
+    "sparse": partial(parallelize, sync_every=2, overlap=2, compression="sparse"),
 }
 
 
@@ -137,19 +138,20 @@ class ModelTable(unittest.TestCase):
             for name in ("logits", "implicit"):
                 self.assertTrue(torch.equal(found[name], ranks[0][name]), f"the ranks differ in {name}")
 
-    def check_table(self, replicas: int) -> None:
-        cases = {f"{name}, {way}": partial(train, kind, way) for name, kind in KINDS.items() for way in METHODS}
+    def check_table(self, replicas: int, *methods: str) -> None:
+        ways = "DDP", *methods
+        cases = {f"{name}, {way}": partial(train, kind, way) for name, kind in KINDS.items() for way in ways}
         results = Results("cpu", dict(cases), replicas)
         for name, kind in KINDS.items():
-            for method in ("gossip", "stream"):
+            for method in methods:
                 with self.subTest(kind=name, method=method):
                     self.check(kind, results[f"{name}, {method}"], results[f"{name}, DDP"][0]["loss"]["mean"])
 
     def test_two_replicas(self) -> None:
-        self.check_table(2)
+        self.check_table(2, "gossip", "stream")
 
     def test_three_replicas(self) -> None:
-        self.check_table(3)
+        self.check_table(3, "gossip", "stream", "sparse")
 
     def test_trainer_ends_with_the_buffers_of_rank_zero(self) -> None:
         self.assertEqual(Results("cpu", {"trainer": with_trainer})["trainer"], [[3, 3]] * 2)

@@ -22,6 +22,7 @@ from rscd_nb.distributed.streaming.sparse_format import (
 from rscd_nb.distributed.streaming.sparse_rule import (
     AGREEMENT_RANGE,
     AGREEMENT_RATE,
+    EDITED,
     FADE,
     IDLE_ERROR,
     KEEP,
@@ -94,7 +95,8 @@ def send_compiled(
         x, a, e = weights[b], anchor[b], error[b]
         recent, error_size = max(sizes[b], np.sqrt(squares / blocks)), _norm(e) + TINY
         boost = min(max((high - agreement[b, 0]) / (high - low), 0.0), 1.0) * min(MAX_ERROR * recent / error_size, 1.0)
-        keep, left = f32(1 - (1 - KEEP) * boost), f32(1 - FADE * min(IDLE_ERROR * sizes[b] / error_size, 1.0))
+        fade = FADE * min(IDLE_ERROR * sizes[b] / error_size, 1.0) * (agreement[b, 0] < EDITED)
+        keep, left = f32(1 - (1 - KEEP) * boost), f32(1 - fade)
         for j in range(BLOCK):
             e[j] = left * e[j] + keep * (x[j] - a[j] - e[j])
         factor = f32((1 + (gain - 1) * boost) / keep)

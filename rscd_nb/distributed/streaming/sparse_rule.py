@@ -20,6 +20,7 @@ KEEP, FADE = 0.2, 0.04  # k with full boost; 1 - f
 AGREEMENT_RANGE, AGREEMENT_RATE = (0.2, 0.5), 0.1  # in which the boost falls from 1 to 0; of its moving average
 MAX_ERROR, IDLE_ERROR = 8.0, 3.0  # in units of the progress: above them, the boost and the fading decrease
 TYPICAL_LARGEST = 2.3 / BLOCK**0.5  # the largest of 32 normal values, over the norm of a block of them
+EDITED = 3.0  # an agreement that no measurement reaches; such a block neither is boosted nor fades
 TINY = 1e-30
 
 
@@ -51,7 +52,7 @@ def send_in_operations(state: SparseState, gain: float) -> Tensor:
     size, error_size, (low, high) = _norms(progress), _norms(error) + TINY, AGREEMENT_RANGE
     recent = size.maximum(size.nan_to_num(0, 0).square().mean().sqrt())  # a rare row counts as an average one
     boost = ((high - agreement) / (high - low)).clamp(0, 1) * (MAX_ERROR * recent / error_size).clamp(max=1)
-    keep, fade = 1 - (1 - KEEP) * boost, FADE * (IDLE_ERROR * size / error_size).clamp(max=1)
+    keep, fade = 1 - (1 - KEEP) * boost, FADE * (IDLE_ERROR * size / error_size).clamp(max=1) * (agreement < EDITED)
     factor = (1 + (gain - 1) * boost) / keep
     words = encode_sparse(error.mul_(1 - fade).addcmul_(progress, keep), factor)
     indices, values = decode_sparse(words)

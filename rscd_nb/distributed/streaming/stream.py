@@ -20,7 +20,13 @@ from rscd_nb.distributed.replica.bucket import GossipBucket, saved_exchange
 from rscd_nb.distributed.replica.schedule import Schedule
 from rscd_nb.distributed.streaming.adaptive_step import adaptive_step, adaptive_step_on_cpu, mean_and_variance
 from rscd_nb.distributed.streaming.fragment_format import Format
-from rscd_nb.distributed.streaming.sparse_rule import SparseState, gain_after, mix_in_operations, send_in_operations
+from rscd_nb.distributed.streaming.sparse_rule import (
+    EDITED,
+    SparseState,
+    gain_after,
+    mix_in_operations,
+    send_in_operations,
+)
 
 # %% ../../../nbs/distributed/streaming/stream.ipynb #956aa39b
 class Position(NamedTuple):
@@ -113,7 +119,7 @@ def _sparse_state(bucket: GossipBucket, at: slice, kind: Callable[[Tensor], Any]
 def encode_sparse_fragment(bucket: GossipBucket, at: slice) -> tuple[Tensor, Tensor]:
     "Return the message of some weights, and a copy of them."
     for edited in bucket.spans(bucket.edits.plain):
-        bucket.memory["agreement"][edited.start // BLOCK : edited.stop // BLOCK].fill_(1)
+        bucket.memory["agreement"][edited.start // BLOCK : edited.stop // BLOCK].fill_(EDITED)
     gain, sent = gain_after(bucket.steps, bucket.is_adaptive), bucket.flat[at].clone()
     if not sent.is_cpu:
         return send_in_operations(SparseState(*_sparse_state(bucket, at, Tensor.detach)), gain), sent
