@@ -200,10 +200,11 @@ class TrainConfig(_Frozen):
             return values
         outer = ("outer_lr", "outer_momentum")
         values = {key: value for key, value in values.items() if key not in outer or str(value).strip().lower() not in NONE}
+        values = {"topology": "complete"} | values if values.get("wire") == "sparse" else values
         if (every := values.get("sync_every", 1)) == "auto":
             return {"wire": "int2"} | values
         if values.get("wire") == "sparse":
-            return dict.fromkeys(outer) | {"topology": "complete"} | values
+            return dict.fromkeys(outer) | values
         if values.get("strategy") == "gossip" and values.get("overlap") not in (None, 0, "0") and isinstance(every, int):
             return dict(zip(outer, (suited_outer_step if values.keys() & outer else default_outer_step)(every))) | values
         return values

@@ -18,6 +18,7 @@ from rscd_nb.algorithms.simulate import make_workers
 from rscd_nb.config import TrainConfig
 from rscd_nb.distributed.comm.link import Link
 from rscd_nb.distributed.comm.process_group import World, gather
+from rscd_nb.distributed.replica.options import GossipOptions
 from rscd_nb.distributed.streaming import pacer
 from rscd_nb.distributed.streaming.auto_schedule import Measurement
 from rscd_nb.jobs.launch import run_workers
@@ -174,5 +175,8 @@ class SparseStream(unittest.TestCase):
 
     def test_configured_runs(self) -> None:
         run_workers(in_group, 4, simulated_equals_real)
+        for interval in (3, "auto"):  # any number of machines, of any sizes
+            cfg = TrainConfig(strategy="gossip", wire="sparse", sync_every=interval)
+            self.assertEqual(GossipOptions.from_config(cfg).find_topology(4, (2, 1, 1)).name, "complete")
         with self.assertRaisesRegex(ValueError, "wire sparse is for gossip"):
             TrainConfig(strategy="diloco", wire="sparse")

@@ -388,6 +388,9 @@ class GossipBucket(FlatParameters, Renamed):
             )
         if self.stream:
             self.wait()
+            self.stream.load_state_dict(
+                state["stream"], state.get("steps", 0), self.flat.device
+            )  # first: it may refuse
         self.rounds, self.steps = state["rounds"], state.get("steps", 0)
         self.rounds_left = state.get("rounds_left", 0)
         self.sent_in = self.steps if self.rounds_left else 0
@@ -404,8 +407,6 @@ class GossipBucket(FlatParameters, Renamed):
         self.is_sent_late, self.edits = state.get("is_sent_late", False), EditLog(**state.get("edits", {}))
         if self.may_change:
             self._changes.load_state_dict(state.get("samples") or {})
-        if self.stream:
-            self.stream.load_state_dict(state["stream"], self.steps, self.flat.device)
 
     def _here(self, tensors: list[Tensor]) -> list[Tensor]:
         "Move saved tensors to the bucket's device. Scalars are counters, and stay on the CPU."

@@ -199,7 +199,7 @@ class GossipOptions:
         if topology.world_size != size:
             who = "machines" if machines else "workers"
             raise UserError(f"topology {topology.name} is for {topology.world_size} {who}, and there are {size}.")
-        if machines:
+        if machines and self.compression != "sparse":  # which weights a group of any size
             check_unlike(machines, topology)
         return topology
 

@@ -71,6 +71,7 @@ def _combine(replicas: list[Measurement]) -> Measurement:
 # %% ../../../nbs/distributed/streaming/pacer.ipynb #26453e42
 _FIRST_WINDOW, _WINDOW, _PROBE_EVERY = 7, 16, 64  # steps
 _TYPICAL_STEP = 0.05  # seconds; a guess that is too long would make training wait
+_SHORT_STEP = 0.01  # seconds; a link that suffices for such steps needs no sparse stream
 _PATIENCE = 3  # windows
 _named: set[str] = set()  # the cures that any pacer of this process has named
 
@@ -108,7 +109,8 @@ class Pacer:
         assert workers.link
         conditions = Conditions(_TYPICAL_STEP, *workers.link)
         self._given = self.controller = _new_controller(conditions, load, compression)
-        if may_be_sparse and self._given.schedule.has_outer_step:
+        hurried = _new_controller(replace(conditions, step=_SHORT_STEP), load, compression)
+        if may_be_sparse and hurried.schedule.has_outer_step:
             # until the first measurement decides, because a stream cannot become sparse without an exact mean
             self.controller = _new_controller(conditions, load, "sparse")
 

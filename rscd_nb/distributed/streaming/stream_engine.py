@@ -46,6 +46,7 @@ class Stream:
 
     least: Format  # the coarsest compression that each weight may have
     pacer: Pacer | None = None  # None: the schedule is fixed
+    must_be_sparse: bool = False  # whether the user has chosen that compression
     position: Position = Position()
     in_flight: list[Fragment] = field(default_factory=list)  # the oldest first
     sent_ahead: int = 0  # fragments of the coming steps that have left in a probe
@@ -85,16 +86,17 @@ class Stream:
 
     def load_state_dict(self, state: dict[str, Any], step: int, device: torch.device) -> None:
         "Resume after a step."
-        self.is_sparse, is_to_be_sparse = state.get("is_sparse", False), self.is_sparse
-        if self.pacer and state["pacer"]:
-            self.pacer.load_state_dict(state["pacer"], step)
-        elif self.pacer and not self.is_sparse:
-            self.pacer.undo_sparse()
-        if not self.is_sparse and (self.pacer.schedule.compression == "sparse" if self.pacer else is_to_be_sparse):
+        was_sparse = state.get("is_sparse", False)
+        if self.must_be_sparse and not was_sparse:
             raise UserError(
                 "the gossip state was saved with a compression other than sparse; resume with the same options, "
                 "or load only the model and the optimizer."
             )
+        self.is_sparse = was_sparse
+        if self.pacer and state["pacer"]:
+            self.pacer.load_state_dict(state["pacer"], step)
+        elif self.pacer and not was_sparse:
+            self.pacer.undo_sparse()
         self.position, self.sent_ahead, self.mean = Position(*state["position"]), state["sent_ahead"], None
         self.least = Format(state["least"]) if "least" in state else Format.uniform(self.least.boundary(1, 1))
         self.in_flight = [Fragment.from_state(saved, device) for saved in state["in_flight"]]
@@ -127,7 +129,7 @@ class StreamEngine(GossipEngine):
     def _may_be_sparse(self) -> bool:
         "Whether `auto` may choose the sparse stream, which replaces the default compression and topology."
         options, replicas = self.options, self.workers.models
-        is_default = options.topology is None or self.topology.name == default_topology(replicas)
+        is_default = options.topology is None or self.topology.name == default_topology(replicas) != "ring"
         return replicas in SPARSE_REPLICAS and options.compression == "int2" and is_default
 
     @contextmanager
@@ -145,12 +147,13 @@ class StreamEngine(GossipEngine):
             choices = options.compression, self.needs_outer_step, self._may_be_sparse
             pacer = Pacer(self.workers, bucket, self.speed_advisor, self.load, *choices)
             pacer.label = "" if bucket in self.buckets[:1] else f" of {bucket.names[0]} and others"
-        bucket.stream, bucket.pending = Stream(Format.needed_by(self.module, bucket.params), pacer), None
+        bucket.stream = Stream(Format.needed_by(self.module, bucket.params), pacer, options.compression == "sparse")
+        bucket.pending, bucket.memory = None, {}
         self._allocate(bucket, bucket.flat if reference is None else reference)
 
     def _allocate(self, bucket: GossipBucket, start: Tensor) -> None:
         "Create the state that the bucket's schedule needs, from weights that all replicas know."
-        stream, bucket.memory = stream_of(bucket), {"error": torch.zeros_like(start)}
+        stream, bucket.memory["error"] = stream_of(bucket), torch.zeros_like(start)
         stream.is_sparse = self.schedule_of(bucket).compression == "sparse"
         if stream.is_sparse:
             bucket.wire_state = {tuple(range(self.workers.models)): [start.clone()]}
@@ -166,6 +169,7 @@ class StreamEngine(GossipEngine):
         self.finish_exchanges(bucket)
         ((anchor,),), stream = bucket.wire_state.values(), stream_of(bucket)
         stream.position, stream.sent_ahead = Position(), 0
+        del bucket.memory["agreement"]
         self._allocate(bucket, anchor)
 
     def load(self, compression: str) -> int:
