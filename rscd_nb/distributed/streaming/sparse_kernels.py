@@ -52,7 +52,7 @@ def _encode(values: np.ndarray, gain: np.float32, positions: np.ndarray) -> int:
     magnitude = f32(total / f32(max(count, 1)) * gain)
     level = ((magnitude.view(i32) + 2 ** (LEVEL_SHIFT - 1)) >> LEVEL_SHIFT) - FIRST_LEVEL
     level = min(level, LEVELS - 2) if np.isfinite(magnitude) else LEVELS - 1
-    return word + level * CODES**GROUPS if level >= 0 else 0
+    return int(word + level * CODES**GROUPS) if level >= 0 else 0
 
 
 @njit(cache=True)

@@ -135,7 +135,9 @@ def mix_sparse_fragment(bucket: GossipBucket, fragment: Fragment, shares: Sequen
         return mix_in_operations(SparseState(*_sparse_state(bucket, at, Tensor.detach)), sent, words, shares, me)
     from rscd_nb.distributed.streaming.sparse_kernels import mix_compiled
 
-    mix_compiled(*_sparse_state(bucket, at, Tensor.numpy), sent.numpy(), words.numpy(), np.float32(shares), me)
+    mix_compiled(
+        *_sparse_state(bucket, at, Tensor.numpy), sent.numpy(), words.numpy(), np.array(shares, np.float32), me
+    )
 
 # %% ../../../nbs/distributed/streaming/stream.ipynb #a6b0bb7d
 class SavedMean(NamedTuple):
