@@ -24,7 +24,7 @@ from rscd_nb.distributed.engine import GossipEngine
 from rscd_nb.distributed.replica.bucket import GossipBucket
 from rscd_nb.distributed.replica.options import default_topology
 from rscd_nb.distributed.replica.schedule import STREAM_BITS, Schedule
-from rscd_nb.distributed.streaming.auto_schedule import SPARSE_REPLICAS
+from rscd_nb.distributed.streaming.auto_schedule import SPARSE_REPLICAS, SPARSE_REPLICAS_WITH_SGD
 from rscd_nb.distributed.streaming.fragment_format import Format, load_kernels
 from rscd_nb.distributed.streaming.held_exchange import HeldExchange
 from rscd_nb.distributed.streaming.pacer import Pacer
@@ -125,18 +125,18 @@ class StreamEngine(GossipEngine):
     def plan_buckets(self, named: Sequence[tuple[str, Tensor]]) -> list[tuple[list[tuple[str, Tensor]], int]]:
         return [(list(named), 0)]
 
-    @property
-    def _may_be_sparse(self) -> bool:
+    def _may_be_sparse(self, is_adaptive: bool = True) -> bool:
         "Whether `auto` may choose the sparse stream, which replaces the default compression and topology."
         options, replicas = self.options, self.workers.models
         is_default = options.topology is None or self.topology.name == default_topology(replicas) != "ring"
-        return replicas in SPARSE_REPLICAS and options.compression == "int2" and is_default
+        is_measured = replicas in (SPARSE_REPLICAS if is_adaptive else SPARSE_REPLICAS_WITH_SGD)
+        return is_measured and options.compression == "int2" and is_default
 
     @contextmanager
     def loading_kernels(self) -> Generator[None]:
         with ThreadPoolExecutor(1) as background:
             if self.workers.device.type == "cpu" and self.workers.link:
-                background.submit(_load_kernels, self.options.compression, self._may_be_sparse)
+                background.submit(_load_kernels, self.options.compression, self._may_be_sparse())
             yield
 
     def begin_exchanges(self, bucket: GossipBucket, reference: Tensor | None = None, groups: Any = None) -> None:
@@ -144,7 +144,7 @@ class StreamEngine(GossipEngine):
             raise UserError("an optimizer that shares its second moment cannot stream fragments; use Adam or AdamW.")
         pacer, options = stream_of(bucket).pacer if bucket.stream else None, self.options
         if not pacer and options.is_auto and self.workers.models > 1:
-            choices = options.compression, self.needs_outer_step, self._may_be_sparse
+            choices = options.compression, self.needs_outer_step, self._may_be_sparse(bucket.is_adaptive)
             pacer = Pacer(self.workers, bucket, self.speed_advisor, self.load, *choices)
             pacer.label = "" if bucket in self.buckets[:1] else f" of {bucket.names[0]} and others"
         bucket.stream = Stream(Format.needed_by(self.module, bucket.params), pacer, options.compression == "sparse")

@@ -88,7 +88,7 @@ class OptimizerBuckets:
         channels = 2 if shares_moment(stepper) else 1
         buckets = self._engine.new_buckets(named, channels)
         for bucket in buckets:
-            bucket.may_change = True
+            bucket.may_change, bucket.is_adaptive = True, bool(stepper) and remembers_squares(stepper)
             if channels == 2:
                 bucket.moment = SharedMoment(stepper, bucket.params, bucket.channel + 1)
         self._engine.layers = LayerBuckets(self._engine.module)  # it may not know these parameters
