@@ -49,9 +49,9 @@ class Case(NamedTuple):
 
 CASES = {
     "fine-tuning": Case("GPT", 376, ADAMW | {"lr": 2e-3}),
-    "30 Mbit/s": Case("GPT", 1560, ADAMW | {"lr": 4e-3}, (4,), 30),
-    "15 Mbit/s": Case("GPT", 1560, ADAMW | {"lr": 4e-3}, (4,), 15),
-    "long training": Case("GPT", 6240, ADAMW | {"lr": 4e-3}, seeds=range(21, 22)),
+    "30 Mbit/s": Case("GPT", 1560, ADAMW | {"lr": 4e-3}, (4,), 30, range(21, 22)),
+    "15 Mbit/s": Case("GPT", 1560, ADAMW | {"lr": 4e-3}, (4,), 15, range(21, 22)),
+    "long training": Case("GPT", 6240, ADAMW | {"lr": 4e-3}, (3, 4), seeds=range(21, 22)),
     "label skew": Case("CIFAR-10", 520, ADAMW | {"lr": 16e-3}),
     "SGD": Case("CIFAR-10", 520, {"optimizer": "sgd", "weight_decay": 5e-4, "lr": 0.1}),
 }
