@@ -145,6 +145,16 @@ def automatic_choice() -> None:
         assert not left.is_sparse and left.averaged_loss() < 1
 
 
+def automatic_choice_by_optimizer() -> None:
+    """Three replicas: the first machine has two of the four workers."""
+    for kind, is_sparse in ((torch.optim.AdamW, False), (torch.optim.SGD, True)):
+        with patch("rscd_nb.distributed.replica.local_replica.count_workers", return_value=(2, 1, 1)):
+            training = Training(SLOW, sync_every="auto", between="machines")
+        training.optimizer = kind(training.net.parameters(), 0.01)
+        training.run(5)
+        assert training.is_sparse == is_sparse, kind
+
+
 def configured(**keys: Any) -> Tensor:
     torch.manual_seed(0)
     cfg = TrainConfig(crop=12, strategy="gossip", wire="sparse", sync_every=3, overlap=2, **keys)
@@ -171,7 +181,8 @@ def in_group(*checks: Callable[[], None]) -> None:
 
 class SparseStream(unittest.TestCase):
     def test_scripts(self) -> None:
-        run_workers(in_group, 4, fixed_schedule, edits, edits_in_every_step, weighted_by_machine, automatic_choice)
+        fixed = fixed_schedule, edits, edits_in_every_step, weighted_by_machine
+        run_workers(in_group, 4, *fixed, automatic_choice, automatic_choice_by_optimizer)
 
     def test_configured_runs(self) -> None:
         run_workers(in_group, 4, simulated_equals_real)

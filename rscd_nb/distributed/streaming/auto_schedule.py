@@ -63,7 +63,7 @@ def for_replicas(schedule: Schedule, replicas: int) -> Schedule:
     return schedule
 
 # %% ../../../nbs/distributed/streaming/auto_schedule.ipynb #1b024754
-SPARSE_REPLICAS, SPARSE_REPLICAS_WITH_SGD = range(3, 9), range(3, 5)
+SPARSE_REPLICAS, SPARSE_REPLICAS_WITH_SGD = range(4, 9), range(3, 5)
 
 
 def prefers_sparse(sparse: Schedule, dense: Schedule) -> bool:

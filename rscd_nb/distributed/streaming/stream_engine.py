@@ -125,7 +125,7 @@ class StreamEngine(GossipEngine):
     def plan_buckets(self, named: Sequence[tuple[str, Tensor]]) -> list[tuple[list[tuple[str, Tensor]], int]]:
         return [(list(named), 0)]
 
-    def _may_be_sparse(self, is_adaptive: bool = True) -> bool:
+    def _may_be_sparse(self, is_adaptive: bool) -> bool:
         "Whether `auto` may choose the sparse stream, which replaces the default compression and topology."
         options, replicas = self.options, self.workers.models
         is_default = options.topology is None or self.topology.name == default_topology(replicas) != "ring"
@@ -136,7 +136,9 @@ class StreamEngine(GossipEngine):
     def loading_kernels(self) -> Generator[None]:
         with ThreadPoolExecutor(1) as background:
             if self.workers.device.type == "cpu" and self.workers.link:
-                background.submit(_load_kernels, self.options.compression, self._may_be_sparse())
+                background.submit(
+                    _load_kernels, self.options.compression, self._may_be_sparse(True) or self._may_be_sparse(False)
+                )
             yield
 
     def begin_exchanges(self, bucket: GossipBucket, reference: Tensor | None = None, groups: Any = None) -> None:
