@@ -184,10 +184,6 @@ class StepTimer:
         device: torch.device | None = None,  # None: the CPU
     ) -> None:
         "Mark the end of a step, after the work queued so far, without blocking the host."
-        if not (self._queued or (device and is_gpu(device))):
-            self._times.append(time.perf_counter())
-            self._latest = None, None
-            return
         if device is not None and is_capturing(device):  # the step is being captured, not run
             self._queued.append((time.perf_counter(), None, None))
             return

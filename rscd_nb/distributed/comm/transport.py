@@ -198,7 +198,11 @@ class Exchange:
 
     def enqueue(self, message: Tensor, group: tuple[int, ...]) -> Pending:
         "Like `start`, but with new receive buffers, so that any number of exchanges may be pending."
-        return self.prepare(message, group)()
+        if len(group) > 2:
+            return self.prepare(message, group)()
+        pending = self.start(message, group)
+        del self._received[0]
+        return pending
 
     def prepare(self, message: Tensor, group: tuple[int, ...]) -> Callable[[], Pending]:
         "Like `enqueue`, but return a function that starts the exchange. With gloo, it queues nothing on the device."

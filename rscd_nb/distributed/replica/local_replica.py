@@ -180,9 +180,13 @@ class LocalReplica:
         "Whether the means of more than two replicas are weighted too."
         return self.options.streams
 
+    def batch_shares(self, bucket: GossipBucket) -> Shares | None:
+        "Return the shares by batch size that are in force for a bucket, or None if the sizes are equal."
+        return self._shares.get(bucket)
+
     def shares(self, bucket: GossipBucket, group: tuple[int, ...]) -> list[float]:
         "Return the share of each member in the group's mean of a bucket."
-        if shares := self._shares.get(bucket):
+        if shares := self.batch_shares(bucket):
             return shares.within(group)
         return [(2 - bucket.mixing_weight(group, member)) / len(group) for member in group]
 

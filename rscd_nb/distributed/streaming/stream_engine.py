@@ -183,7 +183,7 @@ class StreamEngine(GossipEngine):
         return peers * int(8 * sum(form.at_least(compression).bytes for form in least) / STREAM_BITS[compression])
 
     def shares(self, bucket: GossipBucket, group: tuple[int, ...]) -> list[float]:
-        if stream_of(bucket).is_sparse and (machine := self.workers.machine) and not self._shares.get(bucket):
+        if stream_of(bucket).is_sparse and (machine := self.workers.machine) and not self.batch_shares(bucket):
             return [images / sum(machine.images) for images in machine.images]
         return super().shares(bucket, group)
 
