@@ -224,8 +224,8 @@ def time_steps(
     if is_gpu(device):  # NCCL connects two workers at their first message
         run(period)
     guess = run(2, lead=1) if every == 1 else run(every)  # the first step may compile kernels
-    if isinstance(parallel, InScript) and 32 * guess < 2 * seconds:
-        guess = run(32)  # the wrapper checks the loop at steps 1, 2, 4, ..., which would inflate short steps
+    if isinstance(parallel, InScript):  # it checks the loop at steps 1, 2, 4, ..., which would inflate the mean
+        guess = run(32 if 32 * guess < 2 * seconds else 6)
     block = period if period <= 32 else every  # a random matching has too many
     steps = block * max(1, math.ceil(4 / block), min(32, round(seconds / guess)) // block)
     per_step = run(steps, lead=every)
