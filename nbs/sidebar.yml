@@ -274,6 +274,7 @@ website:
           - analysis/race.ipynb
           - analysis/stream_race.ipynb
           - analysis/road_surfaces.ipynb
+          - analysis/headline.ipynb
           - analysis/best_method.ipynb
           - analysis/mistakes.ipynb
           - analysis/training_time.ipynb

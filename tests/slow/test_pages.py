@@ -1,6 +1,7 @@
 """A changed record changes the front page, or stops it where a claim no longer holds."""
 
 import json
+import re
 import shutil
 import tempfile
 import unittest
@@ -26,10 +27,9 @@ def edit(path: Path, change) -> None:
     path.write_text("".join(json.dumps(run) + "\n" for run in runs))
 
 
-def set_final_top1(run: dict, top1: float) -> None:
-    """In the record, and in the last validation, from which the front page takes it."""
-    last = [line for line in run["metrics"] if line["kind"] == "epoch"][-1]
-    run["record"]["final"]["top1"] = last["top1"] = top1
+def add_points(run: dict, points: float) -> None:
+    if is_headline(run["record"]):
+        run["record"]["final"]["top1"] += points
 
 
 class Pages(unittest.TestCase):
@@ -43,23 +43,23 @@ class Pages(unittest.TestCase):
 
     @unittest.skipIf(is_filled(ROOT / "README.md"), "the README has a user's own results")
     def test_changed_number_is_shown(self):
-        def improve(run):
-            if is_headline(run["record"]):
-                set_final_top1(run, 77.7)
-
-        edit(self.reports / DECENT, improve)
+        edit(self.reports / DILOCO, lambda run: add_points(run, 20))
         write_readme(self.reports, self.readme)
-        changed = set(self.readme.read_text().splitlines()) ^ set((ROOT / "README.md").read_text().splitlines())
-        self.assertEqual(len(changed), 2, "one line, before and after")
-        self.assertRegex(self.readme.read_text(), r"\| decent-dp .*\| 77\.7\b")
+        rows = [
+            re.findall(r"\| DiLoCo +\| (\S+) ± (\S+)", path.read_text()) for path in (ROOT / "README.md", self.readme)
+        ]
+        [(before, margin)], [(after, same_margin)] = rows
+        self.assertAlmostEqual(float(after), float(before) + 20)
+        self.assertEqual(margin, same_margin)
 
     def test_claim_without_support_stops_the_page(self):
-        def spoil(run):
-            for line in run["metrics"]:
-                if line["kind"] == "epoch":
-                    line["top1"] -= 20
-
-        edit(self.reports / DILOCO, spoil)
-        with self.assertRaisesRegex(UserError, "index.ipynb claims what the records do not say: DiLoCo is the fastest"):
+        edit(self.reports / DECENT, lambda run: add_points(run, 20))
+        with self.assertRaisesRegex(UserError, "index.ipynb claims what the records do not say: decent-dp ends below"):
             write_readme(self.reports, self.readme)
         self.assertFalse(self.readme.exists())
+
+    def test_missing_seed_stops_the_page(self):
+        path = self.reports / DILOCO
+        path.write_text("".join(path.read_text().splitlines(keepends=True)[1:]))
+        with self.assertRaisesRegex(UserError, "five seeds"):
+            write_readme(self.reports, self.readme)
