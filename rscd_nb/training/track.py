@@ -288,7 +288,8 @@ class Tracker:
         state = {"steps": self._bar.total, "job": os.environ.get("RSCD_JOB"), "host": platform.node(), "started": time.time(), "from_step": step, "config": self._config, "edits": self.edits}
         with writing(self.run_dir / "state.json"):
             write_atomic(self.run_dir / "state.json", json.dumps(state))
-        self._bar.update(step)
+        self._bar.initial = self._bar.n = self._bar.last_print_n = step  # update() would count these steps in the rate
+        self._bar.refresh()
         self._pace.go_on_from(step)
         self._to_wandb(lambda run: _take_over(run, lines))
         return lines
