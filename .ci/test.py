@@ -6,14 +6,18 @@
     test.py distributed   the notebooks that depend most on the version of torch
 
 PART=gossip or PART="gossip pages" in the environment runs all of the tests of those names, and PART=all is
-`test.py all`, which also lists the duration of each test. The last line counts the tests."""
+`test.py all`, which also lists the duration of each test, and keeps durations and CPU times as JUnit XML in the
+user's cache folder. The last line counts the tests."""
 
 import os
 import re
 import sys
+from pathlib import Path
 
 import pytest
 import suite
+
+JUNIT = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "rscd-nb", "tests.xml")
 
 
 class Tally:
@@ -53,7 +57,7 @@ def main() -> None:
         what, part = "all", ""
     tests = suite.tests_named(part) if part else suite.tests_of(what)
     os.chdir(suite.ROOT)
-    durations = ["--durations=0", "--durations-min=0.1"] if what == "all" else []
+    durations = ["--durations=0", "--durations-min=0.1", f"--junitxml={JUNIT}"] if what == "all" else []
     code = pytest.main(["-v", "-n", "auto", *durations, *(test.id for test in tests)], [tally])
     print(tally.summary())
     numbers = tally.counts(tests)
