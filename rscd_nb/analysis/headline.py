@@ -55,6 +55,23 @@ def resnet_scores(
     reference = scores[scores["label"] == ALLREDUCE].set_index(pair)["top1"].rename("reference")
     return scores.assign(gain=scores["top1"] - scores.join(reference, on=pair)["reference"])
 
+# %% ../../nbs/analysis/headline.ipynb #e754ac68
+def rate_search(
+    runs: list[Run],  # of any settings
+) -> pd.DataFrame:  # a row per label; the loss at a rate that was not tried is NaN
+    "Each method's best learning rate, and the final validation loss at half, once and twice that rate."
+    trials: dict[tuple, dict[float, float]] = {}
+    for run in _resnet_runs(runs):
+        if run.record["arm"].startswith("tuning_"):
+            row, outer = _row(run), (run.rule["outer_lr"], run.rule["outer_momentum"])
+            trials.setdefault((row["label"], outer), {})[row["lr"]] = row["val_loss"]
+    rows = {}
+    for (label, _), losses in trials.items():
+        if len(losses) > 1:  # DiLoCo's other outer optimizers have one rate
+            lr = min(losses, key=losses.__getitem__)
+            rows[label] = {"lr": lr, "half": losses.get(lr / 2), "best": losses[lr], "twice": losses.get(2 * lr)}
+    return pd.DataFrame(rows, dtype=float).T.loc[[label for label in LABELS if label in rows]]
+
 # %% ../../nbs/analysis/headline.ipynb #b89050fc
 def chosen_intervals(
     bench: dict,  # a record of `rscd bench network`
