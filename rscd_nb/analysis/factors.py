@@ -160,8 +160,8 @@ def method_keys(factors: Factors) -> list[str]:
 
 # %% ../../nbs/analysis/factors.ipynb #9f7d46ff
 def _method_name(name: str, factors: Factors) -> str:
-    is_stream = factors["strategy"] == "gossip" and (factors["sync_every"] == "auto" or factors["overlap"] > 0)
-    return f"streaming {name}" if is_stream else name
+    is_stream = factors["sync_every"] == "auto" or factors["overlap"] > 0 or factors["wire"] == "sparse"
+    return f"streaming {name}" if is_stream and factors["strategy"] == "gossip" else name
 
 
 def _method_labels(rows: Sequence[Factors]) -> dict[int, str]:  # by the `id` of a row's factors

@@ -71,7 +71,7 @@ def check_training_together(
         )
     with environment_with(GROUP_WORLD_SIZE=str(len(sizes))):  # as torchrun would
         check_training(t, sum(sizes), sizes[0])
-    if t.between == "machines" and len(set(sizes)) > 1:
+    if t.between == "machines" and len(set(sizes)) > 1 and t.wire != "sparse":  # it weights a group of any size
         try:
             topology = make_topology(t.topology, len(sizes), 1)
         except UserError:  # of a number that may change
