@@ -26,9 +26,12 @@ KERNELS = """
 import numba, seaborn, sympy, torch
 from rscd_nb.config import TrainConfig
 from rscd_nb.distributed.compression import BLOCK, Int2, Int4, Int8
+from rscd_nb.distributed.streaming import fragment_format, sparse_kernels
 for kind in (Int2, Int4, Int8):
     wire, weights, state = kind([], TrainConfig()), torch.ones(BLOCK), [torch.zeros(BLOCK), torch.zeros(BLOCK)]
     wire.mix(weights, [wire.encode(weights, state, 0)] * 2, state, 0)
+    fragment_format.load_kernels(kind.__name__.lower())
+sparse_kernels.load_sparse_kernels()
 """
 POST_MERGE = "#!/bin/sh\n# Written by .ci/install.py\n"
 
@@ -100,14 +103,15 @@ def compile_imported() -> None:
     environment = {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"}
     commands = ([sys.executable, "-c", text] for text in (IMPORTS, KERNELS))
     programs = [subprocess.Popen(command, cwd=ROOT, env=environment) for command in commands]
-    sys.exit(max(abs(program.wait()) for program in programs))
+    if code := max(abs(program.wait()) for program in programs):
+        sys.exit(code)
 
 
 if __name__ == "__main__":
     install(*sys.argv[1:])
-    if "dev" not in sys.argv[1].split(","):  # tests compile what they import
-        compile_imported()
-    elif Path(sys.prefix).resolve() == (ROOT / ".venv").resolve():  # not those of test-least and test-newest
+    compile_imported()
+    is_main = Path(sys.prefix).resolve() == (ROOT / ".venv").resolve()  # not that of test-least or test-newest
+    if is_main and "dev" in sys.argv[1].split(","):
         install_git_hooks(ROOT)
         install_save_hook(Path(sys.prefix))
         install_launcher(Path(sys.prefix))
