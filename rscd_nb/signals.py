@@ -14,6 +14,7 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 # %% ../nbs/base/signals.ipynb #8e6e9551
@@ -62,6 +63,15 @@ def end_if_asked() -> None:
     "End this process if it was asked to, and whatever it was importing has made another error of that."
     if _heard:
         raise StopAsked(STOPPED)
+
+# %% ../nbs/base/signals.ipynb #475bffc5
+deferred_stops: list[int] = []  # the signals that `defer_stop` has handled
+
+
+def defer_stop(file: Path, number: int, _frame: object) -> None:
+    "A signal handler that leaves the stop to the workers."
+    deferred_stops.append(number)
+    file.touch()
 
 # %% ../nbs/base/signals.ipynb #7847f90a
 def _write_or_drop(write: Callable[[bytes], int], data: bytes) -> int:

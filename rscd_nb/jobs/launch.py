@@ -37,7 +37,7 @@ from .gpu_runs import claim_folder, local_gpu
 from .run_names import find_run, run_id
 from .stopped import mention_stopped
 from .processes import Kernel, adopt, call, execute_notebook, set_title, start_forkserver
-from ..signals import StopAsked, stop_signals
+from ..signals import StopAsked, defer_stop, stop_signals
 from ..training.run_code import log_edits, warn_of_unused_edits
 
 # %% ../../nbs/jobs/52_launch.ipynb #2285180a
@@ -355,7 +355,7 @@ def _stoppable():
     "Turn the signals by which clusters announce that a job's time is up, and terminals that they close, into a file that workers look for."
     with tempfile.TemporaryDirectory(prefix="rscd-", ignore_cleanup_errors=True) as folder:
         stop = Path(folder) / "stop"
-        with signal_handlers(dict.fromkeys(stop_signals(), lambda *_: stop.touch())), environment_with(RSCD_STOP_FILE=str(stop)):
+        with signal_handlers(dict.fromkeys(stop_signals(), partial(defer_stop, stop))), environment_with(RSCD_STOP_FILE=str(stop)):
             yield
 
 # %% ../../nbs/jobs/52_launch.ipynb #bc860e03

@@ -33,7 +33,7 @@ from .gpu_runs import finished_for_request, folder_for_gpu, local_gpu
 from .launch import Interrupted, RunFailed, find_run, launch
 from .netlab import train_in_network
 from ..records import is_packed
-from ..signals import stop_signals
+from ..signals import deferred_stops, stop_signals
 
 # %% ../../nbs/jobs/55_sweep.ipynb #656b46b6
 @dataclass(frozen=True)
@@ -181,9 +181,11 @@ def run_in_turn(
 ) -> list[Path]:  # run folders, also those that packed runs had; raises SomeFailed, Interrupted, Stopped
     "Train the runs of a sweep on this machine. A finished one is skipped, once it is seen that it was trained on these images."
     todo = [i for i, cfg in enumerate(sweep.configs) if not finished(cfg, nproc, runs, network)]
-    folders, failed = [], {}
+    folders, failed, earlier_stops = [], {}, len(deferred_stops)
     for i, cfg in enumerate(sweep.configs):
         if i in todo:
+            if len(deferred_stops) > earlier_stops:
+                raise Stopped(f"stopped as asked; the same command resumes the sweep: {len(todo) - todo.index(i)} of {len(todo)} runs are left")
             logger.info(f"run {todo.index(i) + 1} of {len(todo)}: {sweep.words(i)}")
         elif not (run_dir := _folder(cfg, nproc, runs, network)).exists():
             folders.append(run_dir)  # packed
