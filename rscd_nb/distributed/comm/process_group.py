@@ -456,6 +456,8 @@ def process_group(
             dist.init_process_group(
                 backend, store=store, rank=world.rank, world_size=world.size, timeout=limit, device_id=gpu
             )
+            if backend == "gloo":  # a worker that leaves at once would break the connections that peers are opening
+                dist.barrier()
             note_progress()
             if heartbeat:
                 heartbeat.met, heartbeat.is_only_limit = True, limit.total_seconds() > timeout
