@@ -170,12 +170,13 @@ CONFOUNDS = {  # settings that have nothing to do with communication
 def _confounds(group: Sequence[Row]) -> list[str]:
     "For methods other than the baseline's, the settings in which they differ from it besides communication."
     baseline, *others = group
-    sentences = []
+    methods: dict[str, list[str]] = {}  # by the settings in which they differ
     for row in _best_of_each_method([row for row in others if _method(row) != _method(baseline)]):
         keys = varying([row.factors, baseline.factors], method_keys(row.factors))
         if settings := [*dict.fromkeys(plain(CONFOUNDS[key]) for key in keys if key in CONFOUNDS)]:
-            sentences.append(f"{_name(row, group)} differs from {_name(baseline, group)} also in {listed(settings)}")
-    return sentences
+            methods.setdefault(listed(settings), []).append(_name(row, group))
+    subject = _name(baseline, group)
+    return [f"{subject} differs from {listed(names)} also in {settings}" for settings, names in methods.items()]
 
 
 def _limits(groups: Sequence[Sequence[Row]]) -> str:
@@ -183,7 +184,7 @@ def _limits(groups: Sequence[Sequence[Row]]) -> str:
     has_few_seeds = any(len(gains(row, group[0])) < FEWEST for group in groups for row in group[1:])
     has_variants = any(len(_best_of_each_method(group)) < len(group) for group in groups)
     return paragraph(
-        f"{'; '.join(confounds)} (@tbl-settings), so the results do not isolate the effect of communication."
+        f"The results do not isolate the effect of communication: {'; '.join(confounds)} (@tbl-settings)."
         * bool(confounds),
         "Each method is represented by its most accurate row, which was selected on the same validation set."
         * has_variants,
