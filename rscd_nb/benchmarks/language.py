@@ -12,7 +12,7 @@ import sys
 import time
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import asdict, dataclass, field, replace
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from pydoc_data.topics import topics
 from statistics import median
@@ -40,6 +40,7 @@ from ..models.gpt import GPT, encode, random_batch
 _MODEL = {"context": 64, "width": 96, "depth": 2, "heads": 4}
 
 
+@cache
 def texts() -> tuple[Tensor, Tensor]:
     "Characters for training, and every twentieth paragraph for validation."
     paragraphs = list(dict.fromkeys("\n\n".join(topics.values()).split("\n\n")))
