@@ -71,12 +71,12 @@ def check_training_together(
         )
     with environment_with(GROUP_WORLD_SIZE=str(len(sizes))):  # as torchrun would
         check_training(t, sum(sizes), sizes[0])
-    if t.between == "machines" and len(set(sizes)) > 1 and t.wire != "sparse":  # it weights a group of any size
+    if t.between == "machines" and len(set(sizes)) > 1:
         try:
             topology = make_topology(t.topology, len(sizes), 1)
         except UserError:  # of a number that may change
             topology = make_topology("ring", len(sizes), 1)
-        check_unlike(sizes, topology)
+        check_unlike(sizes, topology, t.wire)
     varies = len(set(fewest_and_most(errands[0].machines))) > 1
     run = run_id(cfg, None if varies else sum(sizes))
     workers = "machines" if varies else f"w{sum(sizes)}"

@@ -173,6 +173,10 @@ class SomeFailed(UserError):
     "Some runs of a sweep failed; the others have finished."
 
 
+def _stopped(left: int, runs: int) -> Stopped:
+    return Stopped(f"stopped as asked; the same command resumes the sweep: {left} of {runs} runs are left")
+
+
 def run_in_turn(
     sweep: Sweep,  # by `load_sweep`
     nproc: int,  # workers of each, unless they are simulated
@@ -185,7 +189,7 @@ def run_in_turn(
     for i, cfg in enumerate(sweep.configs):
         if i in todo:
             if len(deferred_stops) > earlier_stops:
-                raise Stopped(f"stopped as asked; the same command resumes the sweep: {len(todo) - todo.index(i)} of {len(todo)} runs are left")
+                raise _stopped(len(todo) - todo.index(i), len(todo))
             logger.info(f"run {todo.index(i) + 1} of {len(todo)}: {sweep.words(i)}")
         elif not (run_dir := _folder(cfg, nproc, runs, network)).exists():
             folders.append(run_dir)  # packed
@@ -258,7 +262,7 @@ def run_side_by_side(
                 failed += [i] * bool(running.pop(i).returncode)
                 bar.update()
     except KeyboardInterrupt:
-        raise Stopped(f"stopped as asked; the same command resumes the sweep: {len(cells) - bar.n} of {len(cells)} runs are left") from None
+        raise _stopped(len(cells) - bar.n, len(cells)) from None
     finally:
         bar.close()
         for run in running.values():

@@ -187,6 +187,4 @@ def check_script_together(
     "Refuse a topology that does not suit the machines."
     if options.get("between") == "machines" and options.get("topology") and len(errands) > 1:
         sizes = tuple(one.workers for one in errands)
-        topology = make_topology(options["topology"], len(sizes), 1)
-        if options.get("compression") != "sparse":  # it weights a group of any size
-            check_unlike(sizes, topology)
+        check_unlike(sizes, make_topology(options["topology"], len(sizes), 1), options.get("compression"))

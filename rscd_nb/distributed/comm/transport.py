@@ -384,10 +384,11 @@ def _mixing_weight(
 def check_unlike(
     sizes: tuple[int, ...],  # workers of each machine
     topology: Topology,  # over machines
+    compression: str | None = None,  # "sparse" is exempt: it weights a group of any size
 ) -> None:  # raises UserError
     "Raise `UserError` if a group of three or more contains machines of different sizes."
     larger = [group for groups in topology.rounds for group in groups if len(group) > 2]
-    if any(len({sizes[machine] for machine in group}) > 1 for group in larger):
+    if compression != "sparse" and any(len({sizes[machine] for machine in group}) > 1 for group in larger):
         raise UserError(
             f"topology {topology.name} has groups of {len(larger[0])}, but machines with different numbers of workers "
             f"({', '.join(map(str, sizes))}) can only exchange in pairs; choose ring."

@@ -199,8 +199,8 @@ class GossipOptions:
         if topology.world_size != size:
             who = "machines" if machines else "workers"
             raise UserError(f"topology {topology.name} is for {topology.world_size} {who}, and there are {size}.")
-        if machines and self.compression != "sparse":  # which weights a group of any size
-            check_unlike(machines, topology)
+        if machines:
+            check_unlike(machines, topology, self.compression)
         return topology
 
 # %% ../../../nbs/distributed/replica/options.ipynb #128ab80e
