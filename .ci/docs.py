@@ -13,6 +13,7 @@ import traceback
 import warnings
 from collections.abc import Callable, Iterator
 from functools import partial
+from itertools import filterfalse
 from pathlib import Path
 from typing import Any
 from urllib.parse import urldefrag
@@ -147,11 +148,11 @@ def change_texts(path: Path, change: Callable[[str], str]) -> None:
     path.write_text(json.dumps(notebook))
 
 
-def hide_from_search(path: Path) -> None:
-    """Keep a notebook's page out of the search: there readers look for words of the manual."""
+def add_front_matter(path: Path, **options: Any) -> None:
+    """Set Quarto's options for a notebook's page."""
     notebook = json.loads(path.read_text())
     front = next(cell for cell in notebook["cells"] if cell["cell_type"] == "raw")
-    front["source"] = ["---\n", "search: false\n", *in_lines("".join(front["source"]))[1:]]
+    front["source"] = ["---\n", *in_lines(yaml.safe_dump(options)), *in_lines("".join(front["source"]))[1:]]
     path.write_text(json.dumps(notebook))
 
 
@@ -166,7 +167,9 @@ def add_pages(tree: Path) -> None:
         if not has_address:  # nbdev's links to the code of functions lead nowhere
             change_texts(path, partial(re.sub, r"\[source\]\(/blob/[^)]*\)\{[^}]*\}", ""))
         if execute.is_module(ROOT / "nbs" / page) and f"nbs/{page}" not in execute.WALKTHROUGH:
-            hide_from_search(path)
+            add_front_matter(path, search=False)  # readers search for words of the manual
+    for section in code_sections():  # every developer sidebar links to a section's first page
+        add_front_matter(tree / section["contents"][0], sidebar=section["section"])
     for name in (*OTHERS, *manual(), *REPORTS):
         add_markdown(name, tree)
     write_settings(tree)
@@ -204,20 +207,40 @@ def is_for_users(item: Any) -> bool:
     return is_study(item) or str(first).startswith(("start.", "tutorials/", "explore/"))
 
 
+def sidebar_entries() -> list[Any]:
+    """The site's entries of nbs/sidebar.yml."""
+    return list(on_site(yaml.safe_load((ROOT / "nbs" / "sidebar.yml").read_text())["website"]["sidebar"]["contents"]))
+
+
+def code_sections() -> list[dict]:
+    """The sections of the developer guide."""
+    return [item for item in sidebar_entries() if isinstance(item, dict) and not is_for_users(item)]
+
+
+def developer_sidebar(expanded: str | None = None) -> dict:
+    """The pages of one section, and a link to each other section.
+
+    Quarto renders the sidebar anew for every page. With all notebooks in it, that takes half of the build."""
+    contents: list[Any] = [*TO_CHANGE]
+    for item in filterfalse(is_for_users, sidebar_entries()):
+        is_collapsed = isinstance(item, dict) and item["section"] != expanded
+        contents.append({"text": item["section"], "href": item["contents"][0]} if is_collapsed else item)
+    return {"id": expanded or "change", "title": "Developer guide", "contents": contents}
+
+
 def sidebars() -> list[dict]:
-    """Two parts: to use the project, and to change it."""
-    listed = yaml.safe_load((ROOT / "nbs" / "sidebar.yml").read_text())["website"]["sidebar"]["contents"]
-    entries = list(on_site(listed))
+    """The sidebar of the user guide, and those of the developer guide."""
+    entries = sidebar_entries()
     pages = [name for name in manual() if name not in TO_CHANGE]
     use = ["index.md", *(item for item in entries if is_for_users(item))]
     study = next(filter(is_study, entries))
     study["contents"] = [*REPORTS, *study["contents"]]
     use.insert(use.index(study) + 1, {"section": "Manual", "contents": pages})
-    change = [*TO_CHANGE, *(item for item in entries if not is_for_users(item))]
     look = {"style": "floating", "collapse-level": 1}
     return [
         {"id": "use", "title": "User guide", "contents": [*use, "docs/changelog.md"]} | look,
-        {"id": "change", "title": "Developer guide", "contents": change} | look,
+        developer_sidebar() | look,
+        *(developer_sidebar(section["section"]) | look for section in code_sections()),
     ]
 
 

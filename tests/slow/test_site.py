@@ -85,6 +85,16 @@ class Site:
                     wrong.append(f"{path.name}: {target} has no such place")
         return wrong
 
+    def unreachable(self) -> set[Path]:
+        """Pages that no chain of links from the front page leads to."""
+        unseen, queue = set(self.pages), [(self.folder / "index.html").resolve()]
+        for path in queue:
+            if path in unseen:
+                unseen.remove(path)
+                files = {urldefrag(unquote(target)).url for target in self.pages[path].targets}
+                queue += [(path.parent / file).resolve() for file in files if file.endswith(".html")]
+        return unseen
+
     def from_elsewhere(self) -> set[str]:
         """Scripts, styles, fonts and pictures that come from other servers."""
         loads = {address for page in self.pages.values() for address in page.loads if ELSEWHERE.match(address)}
@@ -109,6 +119,7 @@ class Built(unittest.TestCase):
             site = Site(Path(folder) / "_docs")
             self.assertGreater(len(site.pages), 150)
             self.assertEqual(site.dead(), [])
+            self.assertEqual(site.unreachable(), set())
             linked = [target for page in site.pages.values() for target in page.targets]
             self.assertIn(
                 "../distributed/data_parallel.html#gossipdataparallel",
