@@ -1,7 +1,7 @@
 """What a method adds to a training step on the mock GPU: kernels, host synchronizations and memory."""
 
 import gc
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 import pretend_gpu
@@ -75,9 +75,16 @@ def _count(setting: str, dtype: torch.dtype, shape: tuple[int, int, int], wraps:
     }
 
 
+@cache
+def _count_alone(is_known: bool, dtype: torch.dtype, shape: tuple[int, int, int], device: torch.device) -> Any:
+    """Counts without a wrapper, with an optimizer that the engine knows or one that it does not."""
+    return _count("gossip" if is_known else "unknown_optimizer", dtype, shape, False, device)
+
+
 def added(setting: str, dtype: torch.dtype, shape: tuple[int, int, int], device: torch.device) -> dict[str, float]:
     """Kernels and waits in a step, and bytes per weight, beyond those of training alone."""
-    alone, wrapped = (_count(setting, dtype, shape, wraps, device) for wraps in (False, True))
+    alone = _count_alone(setting != "unknown_optimizer", dtype, shape, device)
+    wrapped = _count(setting, dtype, shape, True, device)
     return {name: wrapped[name] - alone[name] for name in alone}
 
 

@@ -17,7 +17,7 @@ import weakref
 from collections import Counter
 from collections.abc import Callable, Generator, Iterable
 from contextlib import contextmanager
-from functools import partial, wraps
+from functools import cache, partial, wraps
 from typing import Any
 
 import torch
@@ -35,6 +35,7 @@ queues: list[Callable[[], None]] = []  # `synchronize` calls each, to wait for w
 _libraries: list[Any] = []  # their kernels are registered while they live
 _thread = threading.local()
 _empty = torch.empty  # before it is patched
+_HOST, _CPU_KERNELS = torch.device("cpu"), C.DispatchKeySet(C.DispatchKey.CPU)
 
 
 def why_unavailable() -> str:
@@ -81,7 +82,7 @@ def _storage_on_host(storage: Any) -> Any:
 
 def _as_cpu_would(op: Any, *args: Any, **kwargs: Any) -> Any:
     """Run the CPU's kernel of an operation that touches no element."""
-    return op.redispatch(C.DispatchKeySet(C.DispatchKey.CPU), *args, **kwargs)
+    return op.redispatch(_CPU_KERNELS, *args, **kwargs)
 
 
 def _place(tensor: Tensor, storage: Any, like: Tensor) -> Tensor:
@@ -95,12 +96,12 @@ def _on_device(host: Tensor) -> Tensor:
 
 def on_host(x: Any) -> Any:
     """Arguments with each tensor of the device replaced by a CPU tensor in the same memory."""
+    if is_pretend(x):
+        storage = _storage_on_host(x.untyped_storage())
+        return _empty(0, dtype=x.dtype, device=_HOST).set_(storage, x.storage_offset(), x.shape, x.stride())
     if isinstance(x, (list, tuple)):
         return [on_host(each) for each in x]
-    if not is_pretend(x):
-        return torch.device("cpu") if isinstance(x, torch.device) else x
-    storage = _storage_on_host(x.untyped_storage())
-    return _empty(0, dtype=x.dtype, device="cpu").set_(storage, x.storage_offset(), x.shape, x.stride())
+    return _HOST if isinstance(x, torch.device) else x
 
 
 def tensors_in(arguments: Iterable[Any]) -> list[Tensor]:
@@ -126,7 +127,7 @@ def _follow(tensor: Tensor, host: Tensor) -> None:
 
 _VIEWS = "as_strided view _reshape_alias unfold view_as_real view_as_complex is_set_to"
 _SETS = "set_.source_Storage set_.source_Storage_storage_offset set_.source_Tensor"
-_NO_KERNEL = {"empty", "empty_strided", "resize_"}
+_ALLOCATIONS = "empty.memory_format empty_strided"
 _WAITS = {"_local_scalar_dense", "equal", "nonzero", "masked_select", "_unique2", "bincount", "_linalg_check_errors"}
 _TAKE_CPU_INDICES = {"index", "_index_put_impl_"}
 
@@ -156,7 +157,7 @@ def _count(name: str, args: tuple, tensors: list[Tensor]) -> None:
         is_waiting = name in _WAITS
     if is_waiting:
         current_stream().synchronize()
-    elif name not in _NO_KERNEL:
+    elif name != "resize_":
         kernels[where()] += _foreach_kernels(name, args) if name.startswith("_foreach_") else 1
 
 
@@ -169,24 +170,34 @@ def _returned(x: Any, given: dict[int, Tensor]) -> Any:
     return given[id(x)] if id(x) in given else _on_device(x)
 
 
+def _allocate(op: Any, *args: Any, **kwargs: Any) -> Tensor:
+    return _on_device(op(*args, **kwargs | {"device": _HOST}))
+
+
+@cache
+def _signature(op: Any) -> tuple[str, list[int], list[tuple[int, str]]]:
+    """An operation's name, the positions at which it takes a tensor but no number, and the arguments it may resize."""
+    name, declared = op.overloadpacket.__name__, list(enumerate(op._schema.arguments))
+    operands = [k for k, x in declared if isinstance(x.type, C.TensorType) and not x.kwarg_only]
+    written = [(k, x.name) for k, x in declared if x.is_write and not name.startswith(("_foreach_", "_fused_"))]
+    return name, [] if C._should_allow_numbers_as_tensors(name) else operands, written
+
+
 def _run(op: Any, *args: Any, **kwargs: Any) -> Any:
     """Any operation: the CPU's kernel on the same memory."""
-    name, tensors = op.overloadpacket.__name__, tensors_in([*args, *kwargs.values()])
+    (name, operands, written), tensors = _signature(op), tensors_in([*args, *kwargs.values()])
     host_args, host_kwargs = on_host(args), {key: on_host(value) for key, value in kwargs.items()}
     _count(name, args, tensors)
     if kwargs.get("generator") is not None:
         raise RuntimeError(f"Expected a '{NAME}' device type for generator but found 'cpu': {name} at {where()}")
-    twins = list(zip(tensors, tensors_in([*host_args, *host_kwargs.values()])))
-    if not C._should_allow_numbers_as_tensors(name):  # torch hands a scalar operand to Python as a number
-        for k, (x, declared) in enumerate(zip(args, op._schema.arguments)):
-            if isinstance(x, (int, float)) and isinstance(declared.type, C.TensorType):
-                host_args[k] = torch.tensor(x, dtype=torch.result_type(on_host(tensors[0]), x), device="cpu")
+    given = dict(zip(map(id, tensors_in([*host_args, *host_kwargs.values()])), tensors))
+    for k in operands:
+        if isinstance(x := args[k], (int, float)):  # torch hands a scalar operand to Python as a number
+            host_args[k] = torch.tensor(x, dtype=torch.result_type(on_host(tensors[0]), x), device="cpu")
     result = op(*host_args, **host_kwargs)
-    given = {id(host): tensor for tensor, host in twins}
-    if op._schema.is_mutable and not name.startswith(("_foreach_", "_fused_")):
-        for tensor, host in twins:
-            if is_pretend(tensor):
-                _follow(tensor, host)
+    for host in tensors_in(host_args[k] if k < len(args) else host_kwargs.get(key) for k, key in written):
+        if is_pretend(tensor := given[id(host)]):
+            _follow(tensor, host)
     if name.startswith("_foreach_") and name.endswith("_"):  # CUDA's kernels do this themselves
         torch.autograd.graph.increment_version(args[0])
     return _returned(result, given)
@@ -229,6 +240,7 @@ def _register_operations() -> None:
     _libraries.extend([everything, library])
     everything.fallback(_run, "PrivateUse1")
     own: dict[str, Callable] = {name: partial(_as_cpu_would, _op(name)) for name in f"{_VIEWS} {_SETS}".split()}
+    own |= {name: partial(_allocate, _op(name)) for name in _ALLOCATIONS.split()}
     # torch would split these into other operations, which CUDA does not.
     names = [name.removeprefix("aten::") for name in C._dispatch_get_all_op_names()]
     whole = [name for name in names if name.startswith("_foreach_") and not name.endswith("out")]
