@@ -97,10 +97,10 @@ def pytest_keyboard_interrupt() -> None:
 
 
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
-    """One more than cores, for many tests wait for processes; fewer where memory is short, or few tests are named."""
+    """Two more than cores, for many tests wait for processes; fewer where memory is short, or few tests are named."""
     memory = psutil.virtual_memory().available
     limit = Path("/sys/fs/cgroup/memory.max")  # of a container
     if limit.is_file() and limit.read_text().strip() != "max":
         memory = min(memory, int(limit.read_text()))
-    most = len(config.args) if all("::" in name for name in config.args) else cores() + 1
-    return max(1, min(cores() + 1, int(memory / MEMORY), most))
+    most = len(config.args) if all("::" in name for name in config.args) else cores() + 2
+    return max(1, min(cores() + 2, int(memory / MEMORY), most))

@@ -194,8 +194,8 @@ def save(page, name: str, tree: Path) -> None:
         raise Failed(f"{name} has not left two finished runs in runs/.")
 
 
-def visit(browser, address: str, token: str, name: str, tree: Path, out: Path, seconds: float) -> None:
-    "One notebook, from opening it to the screenshot."
+def visit(browser, address: str, token: str, name: str, tree: Path, out: Path | None, seconds: float) -> None:
+    "One notebook, from opening it to the screenshot. Without `out`, only a failure gets one."
     began = time.monotonic()
     page = browser.new_page()
     page.set_default_timeout(1000 * PATIENCE)
@@ -208,8 +208,13 @@ def visit(browser, address: str, token: str, name: str, tree: Path, out: Path, s
             TRIALS[name](page, name)
         save(page, name, tree)
         print(f"ok     {name}: {cells} cells, {page.locator(FIGURES).count()} figures, {page.locator(PANELS).count()} panels ({time.monotonic() - began:.0f} s)", flush=True)
+    except BaseException:
+        out = out or Path(tempfile.mkdtemp(prefix="rscd-browser-"))
+        print(f"screenshots are in {out}", flush=True)
+        raise
     finally:
-        photograph(page, out / f"{Path(name).stem}")
+        if out:
+            photograph(page, out / f"{Path(name).stem}")
 
 
 def open_without_kernelspec(browser, address: str, token: str, tree: Path) -> None:
@@ -236,12 +241,13 @@ def photograph(page, stem: Path) -> None:
     page.screenshot(path=f"{stem}-whole.png", timeout=1000 * PATIENCE)
 
 
-def main(out: Path, names: list[str]) -> None:
+def main(out: Path | None, names: list[str]) -> None:
     "All notebooks, one after the other, in one browser."
     from playwright.sync_api import Error, sync_playwright
 
     until = time.monotonic() + LIMIT
-    out.mkdir(parents=True, exist_ok=True)
+    if out:
+        out.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as tmp:
         server, address, token = start_lab(Path(tmp))
         try:
@@ -268,14 +274,14 @@ def main(out: Path, names: list[str]) -> None:
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--out", type=Path, help="folder for screenshots; default: a temporary one")
+    parser.add_argument("--out", type=Path, help="folder for screenshots; default: a temporary one, after a failure")
     parser.add_argument("--only", choices=NOTEBOOKS, action="append", help="this notebook only; may be repeated")
     options = parser.parse_args()
     if why := missing():
         print(f"skipped the lab's notebooks in a browser: {why}")
         sys.exit(0)
     try:
-        main(options.out or Path(tempfile.mkdtemp(prefix="rscd-browser-")), options.only or list(NOTEBOOKS))
+        main(options.out, options.only or list(NOTEBOOKS))
     except Failed as e:
         print(f"FAILED {e}")
         sys.exit(1)

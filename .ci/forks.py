@@ -76,6 +76,8 @@ def _become(name: str, command: list[str] | str, slow: bool) -> NoReturn:
     try:
         os.setsid()
         die_with_parent()
+        with suppress(OSError):  # on busy cores, gloo's thread would preempt the holder of a lock, and spin on it
+            os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
         for number in (signal.SIGTERM, signal.SIGALRM):
             signal.signal(number, signal.SIG_DFL)
         for variable in [variable for variable in os.environ if variable.startswith("PYTEST_")]:
