@@ -220,7 +220,7 @@ def code_sections() -> list[dict]:
 def developer_sidebar(expanded: str | None = None) -> dict:
     """The pages of one section, and a link to each other section.
 
-    Quarto renders the sidebar anew for every page. With all notebooks in it, that takes half of the build."""
+    Quarto renders the sidebar anew for every page, so one with all notebooks would slow the build."""
     contents: list[Any] = [*TO_CHANGE]
     for item in filterfalse(is_for_users, sidebar_entries()):
         is_collapsed = isinstance(item, dict) and item["section"] != expanded
