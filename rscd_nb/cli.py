@@ -205,13 +205,10 @@ def train(
     with fast_imports():
         from rscd_nb.launcher.cluster import Cluster, mention_other_nodes
         from rscd_nb.jobs.launch import config_of_job, getting_on, launch
-        from rscd_nb.jobs.machines import check_training_together, spec_of_training, settings_for_machines
-        from rscd_nb.launcher.rendezvous import together
-        from rscd_nb.jobs.netlab import train_in_network
-        from rscd_nb.data.prepare.class_folders import warn_if_split_is_stale
-        from rscd_nb.data.stand_in import write_missing
-        from rscd_nb.training.train import check_training
         from rscd_nb.jobs.sweep import load_sweep
+
+        if machines:
+            from rscd_nb.jobs.machines import settings_for_machines
 
     unused = ("data", "train") if sweep else ("cell",)
     if given := [name for name in unused if context.get_parameter_source(name).name == "COMMANDLINE"]:
@@ -236,6 +233,14 @@ def train(
         raise UserError("an emulated network starts its workers itself: leave out --slurm, or --network.")
     if machines and (network or slurm or simulate):
         raise UserError("--machines is for machines without Slurm, with a network of their own: leave out --slurm, --network and --simulate, or --machines.")
+    with fast_imports():  # these import torch, which takes seconds; configuration errors do not wait for it
+        from rscd_nb.jobs.machines import check_training_together, spec_of_training
+        from rscd_nb.launcher.rendezvous import together
+        from rscd_nb.jobs.netlab import train_in_network
+        from rscd_nb.data.prepare.class_folders import warn_if_split_is_stale
+        from rscd_nb.data.stand_in import write_missing
+        from rscd_nb.training.train import check_training
+
     if cluster:
         cluster.prepare()
     elif not (network or machines or cfg.train.simulate):
