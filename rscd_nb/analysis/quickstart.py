@@ -55,6 +55,12 @@ def predicted(
     return found
 
 # %% ../../nbs/analysis/quickstart.ipynb #6fbfeccd
+def _relative_time(speedup: float) -> str:
+    if (factor := brief(max(speedup, 1 / speedup))) == brief(1):
+        return "about the same time"
+    return f"{factor} times sooner" if speedup > 1 else f"{factor} times as long"
+
+
 def arm_lines(
     runs: list[Run],  # of one setting, a seed each
 ) -> list[str]:  # one a method, All-Reduce first
@@ -69,8 +75,7 @@ def arm_lines(
         if mine := best.seconds.get(name):
             parts.append(f"reached {best.target} % after {to_unit(mine)}")
             if base and name != "All-Reduce":
-                ratio = base / mine
-                parts[-1] += f", {brief(ratio)} times sooner" if ratio >= 1 else f", {brief(1 / ratio)} times as long"
+                parts[-1] += f", {_relative_time(base / mine)}"
         lines.append("; ".join([*parts, f"{brief(run.record['bytes_sent'] / 1e6)} MB sent per worker"]))
     return lines
 

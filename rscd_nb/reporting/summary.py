@@ -112,6 +112,7 @@ def _caption(rows: Sequence[Row], columns: Iterable[str], has_intervals: bool) -
         "Δ top-1": "Δ top-1 is the paired difference, in percentage points, from the baseline of the same condition.",
         "speedup": "The speedup is the geometric mean of the baseline's time divided by the row's, for equal seeds.",
         "time": "Times are of the runs that have one (see Runs)." * any(0 < len(r.timed) < len(r.runs) for r in rows),
+        "images/s": "Throughput in images/s is the median over epochs.",
         "sent": "Sent is the size of one worker's messages in the whole training"
         + (
             ", or of one node for methods between machines."
