@@ -9,7 +9,7 @@ from desks import LIMIT, Scenario, joined
 class Training(Scenario):
     def test_train(self):
         with joined() as machines:
-            line = self.training(machines)
+            line = self.training(machines, width=8)
             first = machines[0].rscd(line)
             other = machines[1].rscd(f"{line} --set train.lr=1")
             self.assertEqual(other.wait(LIMIT), 2)
@@ -26,7 +26,7 @@ class Training(Scenario):
 
     def test_unlike_numbers_of_workers(self):
         with joined() as machines:
-            line = self.training(machines, batch_size=12, epochs=1).removesuffix("1")
+            line = self.training(machines, batch_size=12, epochs=1, width=8).removesuffix("1")
             decent = line.replace("quick_gossip", "quick_decent")
             self.on_each(machines, [decent + "1", decent + "2"], code=2)
             for machine in machines:

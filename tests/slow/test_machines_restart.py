@@ -27,7 +27,7 @@ class Restart(Scenario):
     def test_workers_die(self):
         """One restart is enough for two deaths with a checkpoint between them; without any, both machines say 76."""
         with joined() as machines:
-            line = self.training(machines, epochs=1000)
+            line = self.training(machines, epochs=1000, width=8)
 
             def train_on() -> None:
                 saved = len(self.epochs(machines[0])) + 2
