@@ -2,6 +2,7 @@
 
 import os
 import signal
+import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
@@ -11,6 +12,7 @@ from typing import Any
 
 # Threads of processes side by side would wait for each other's cores, ten times as long as they compute.
 os.environ["OMP_NUM_THREADS"] = "1"
+os.environ.setdefault("THP_MEM_ALLOC_ENABLE", "1")  # torch then puts large tensors in huge pages: fewer page faults
 
 import debian
 import forks
@@ -86,6 +88,8 @@ def pytest_configure(config: pytest.Config) -> None:
         folder = tempfile.TemporaryDirectory(prefix="rscd-tests-")
         os.environ["RSCD_TEST_CACHE"] = folder.name
         config.add_cleanup(folder.cleanup)
+        with suppress(OSError):  # in a fresh clone, the read-only `git status` of each run would hash every file
+            subprocess.run(["git", "update-index", "-q", "--refresh"], cwd=suite.ROOT, capture_output=True)
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # of a cancelled job: the tests end, too
 
 

@@ -1,11 +1,13 @@
 """A test runs in a fork of a process that has imported torch and its relatives, which takes seconds of a core."""
 
 import atexit
+import ctypes
 import gc
 import os
 import re
 import runpy
 import signal
+import struct
 import sys
 import traceback
 import unittest
@@ -23,6 +25,8 @@ PRELOADED = "cli analysis.report distributed.data_parallel distributed.kernels j
 OF_WORKERS = dict.fromkeys(  # imported once, not by each worker
     ("nbs/interfaces/lightning.ipynb", "nbs/distributed/wrapper/advice.ipynb"), ("lightning", "transformers.trainer")
 )
+SCHED_SETATTR = {"x86_64": 314, "aarch64": 274}  # the system call's number; Python has no wrapper
+TIME_SLICE = 20_000_000  # nanoseconds
 
 
 @cache
@@ -70,14 +74,24 @@ def _run_here(path: str, slow: bool) -> None:
         runpy.run_path(path, run_name="__main__")
 
 
+def _preempt_rarely() -> None:
+    """Use batch scheduling with a long time slice, also in child processes. Linux before 6.12 ignores the slice.
+
+    On busy cores, gloo's thread spins for as long as the holder of its lock is preempted."""
+    with suppress(OSError):
+        os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
+    if number := SCHED_SETATTR.get(os.uname().machine):
+        attributes = struct.pack("IIQiIQQQ", 48, os.SCHED_BATCH, 0, os.nice(0), 0, TIME_SLICE, 0, 0)  # sched_attr
+        ctypes.CDLL(None).syscall(number, 0, attributes, 0)
+
+
 def _become(name: str, command: list[str] | str, slow: bool) -> NoReturn:
     """Be a test, in a new session, so that all its processes can be ended together."""
     code: int | str | None = 1
     try:
         os.setsid()
         die_with_parent()
-        with suppress(OSError):  # on busy cores, gloo's thread would preempt the holder of a lock, and spin on it
-            os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
+        _preempt_rarely()
         for number in (signal.SIGTERM, signal.SIGALRM):
             signal.signal(number, signal.SIG_DFL)
         for variable in [variable for variable in os.environ if variable.startswith("PYTEST_")]:
