@@ -4,6 +4,7 @@ import inspect
 import signal
 import tempfile
 import threading
+import time
 import traceback
 import unittest
 from pathlib import Path
@@ -91,6 +92,28 @@ class Fit(unittest.TestCase):
 
         for losses in run_workers(worker, 2, self.folder):
             torch.testing.assert_close(*zip(*losses), atol=1e-5, rtol=0)
+
+    def test_worker_of_a_finished_run_waits_until_its_peer_has_connected(self):
+        cfg = self.config(strategy="gossip", epochs=1)
+
+        def worker(folder):
+            from rscd_nb.training import run
+
+            chapter.train(cfg, folder)
+            make_workers = run.make_workers
+
+            def connect_slowly(*args):
+                parallel = make_workers(*args)
+                if torch.distributed.get_rank():
+                    time.sleep(1)
+                    (folder / "connected").touch()
+                return parallel
+
+            with patch.object(run, "make_workers", connect_slowly):
+                chapter.train(cfg, folder)
+            return (folder / "connected").exists()
+
+        self.assertEqual(run_workers(worker, 2, self.folder / "run"), [True, True])
 
     def test_mistakes_name_their_function(self):
         for number, (name, old, new, part) in enumerate(MISTAKES):

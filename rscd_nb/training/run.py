@@ -115,6 +115,8 @@ class Run:
             stack.enter_context(process_group(self.world, t.timeout))
             self._announce()
             parallel = make_workers(model, t, steps_per_epoch, self.world)
+            if self.record:  # leaving at once would break the process groups that slower peers are still connecting
+                gather(None)
             stack.callback(setattr, self, "_is_open", False)
             _connection.push(stack.pop_all())
         self._is_open = True
