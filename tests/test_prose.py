@@ -1,9 +1,13 @@
-"""The project's own pages: numbers in their prose come from records."""
+"""The project's own pages: numbers in their prose come from records, and formulas render on GitHub."""
 
 import json
 import re
 import unittest
 from pathlib import Path
+
+from markdown_it import MarkdownIt
+
+from rscd_nb.reporting.update_rules import RULES
 
 ROOT = Path(__file__).resolve().parent.parent
 NAMES = r"CIFAR-\d+|ResNet-\d+|[Tt]op-[15]|95 %|30_topology"  # names and a convention; they count nothing
@@ -36,3 +40,12 @@ class Prose(unittest.TestCase):
             with self.subTest(name):
                 self.assertGreater(len(text), 500)
                 self.assertEqual(digits(text), [])
+
+    def test_markdown_leaves_formulas_unchanged(self):
+        """GitHub applies Markdown's backslash escapes before it renders math."""
+        pages = [path.read_text() for files in ("README.md", "docs/*.md", "reports/*.md") for path in ROOT.glob(files)]
+        text = "\n".join([*pages, *(f"{words} ${formula}$" for words, formula in RULES.values())])
+        formulas = [formula.strip() for formula in re.findall(r"\$([^$`\n]+)\$", text) if "\\" in formula]
+        self.assertGreater(len(formulas), len(RULES))
+        for formula in formulas:
+            self.assertEqual("".join(part.content for part in MarkdownIt().parseInline(formula)[0].children), formula)

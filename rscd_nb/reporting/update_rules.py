@@ -24,7 +24,7 @@ from .run_set import RunSet, about, either
 
 # %% ../../nbs/reporting/update_rules.ipynb #23c65e48
 _MEAN_GRADIENT = r"x \leftarrow x - u\left(\frac{1}{n} \sum_{j} g_j\right)"
-_AWC = r"x_i \leftarrow \sum_{j} W_{ij}\, x_j - u(g_i)"
+_AWC = r"x_i \leftarrow \sum_{j} W_{ij} x_j - u(g_i)"
 _SPARSE = "Streaming gossip (sparse)"
 RULES = {  # by name: what the method does, and its formula
     "All-Reduce": (
@@ -41,7 +41,7 @@ RULES = {  # by name: what the method does, and its formula
         r"the gradient of an outer optimizer with learning rate $\eta$ and Nesterov momentum $\beta$, and the workers "
         "continue from its result.",
         r"d = \frac{1}{n} \sum_{j} (x - x_j), \quad m \leftarrow \beta m + d, "
-        r"\quad x \leftarrow x - \eta\,(d + \beta m)",
+        r"\quad x \leftarrow x - \eta (d + \beta m)",
     ),
     "decent-dp": (
         "is a library for decentralized training. Each worker keeps its own model and optimizer state, and "
@@ -67,7 +67,7 @@ RULES = {  # by name: what the method does, and its formula
         "gives each worker its own model, and sends one fragment of it in each step while training continues. When "
         r"the peers' copies $\tilde{x}_j$ of a fragment arrive, an outer step $o$ (the identity at short intervals, "
         "and otherwise with momentum) is applied to their average, and the worker adds its progress since sending.",
-        r"x_i \leftarrow o\left(\sum_{j} W_{ij}\, \tilde{x}_j\right) + (x_i - \tilde{x}_i)",
+        r"x_i \leftarrow o\left(\sum_{j} W_{ij} \tilde{x}_j\right) + (x_i - \tilde{x}_i)",
     ),
     _SPARSE: (
         "gives each worker its own model, and sends the largest changes $q_j$ of one fragment to all workers in each "
