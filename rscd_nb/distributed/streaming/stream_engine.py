@@ -18,6 +18,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from rscd_nb.core import UserError
+from rscd_nb.distributed.comm.replicas import differing
 from rscd_nb.distributed.comm.transport import Pending
 from rscd_nb.distributed.compression import BLOCK
 from rscd_nb.distributed.engine import GossipEngine
@@ -52,6 +53,7 @@ class Stream:
     sent_ahead: int = 0  # fragments of the coming steps that have left in a probe
     mean: SavedMean | None = None  # of the latest evaluation
     is_sparse: bool = False  # whether the bucket has the sparse stream's state
+    has_drift: bool = False  # whether the workers of this machine compute different updates
 
     def format(self, compression: str) -> Format:
         "The format of the whole bucket under a schedule with this compression."
@@ -82,6 +84,7 @@ class Stream:
             "sent_ahead": self.sent_ahead,
             "least": self.least.runs,
             "is_sparse": self.is_sparse,
+            "has_drift": self.has_drift,
         }
 
     def load_state_dict(self, state: dict[str, Any], step: int, device: torch.device) -> None:
@@ -92,7 +95,7 @@ class Stream:
                 "the gossip state was saved with a compression other than sparse; resume with the same options, "
                 "or load only the model and the optimizer."
             )
-        self.is_sparse = was_sparse
+        self.is_sparse, self.has_drift = was_sparse, state.get("has_drift", False)
         if self.pacer and state["pacer"]:
             self.pacer.load_state_dict(state["pacer"], step)
         elif self.pacer and not was_sparse:
@@ -112,6 +115,11 @@ def stream_of(bucket: GossipBucket) -> Stream:
     return cast(Stream, bucket.stream)
 
 # %% ../../../nbs/distributed/streaming/stream_engine.ipynb #baa2808e
+_FIRST_CHECK, _CHECK_EVERY = 1, 100  # intervals, for the comparison of a machine's workers
+_SAMPLE = 2**16  # weights
+_MEMORY = "anchor", "momentum", "error", "agreement"
+
+
 class StreamEngine(GossipEngine):
     "Sends a fragment in every step, and mixes it `overlap` steps later."
 
@@ -173,6 +181,20 @@ class StreamEngine(GossipEngine):
         stream.position, stream.sent_ahead = Position(), 0
         del bucket.memory["agreement"]
         self._allocate(bucket, anchor)
+
+    def renew_machine(self, bucket: GossipBucket) -> None:
+        "Also compare a sample of the weights periodically, and broadcast the whole state once they have differed."
+        super().renew_machine(bucket)
+        machine, stream = self.workers.machine, stream_of(bucket)
+        if not (machine and machine.group and bucket.rounds % _CHECK_EVERY == _FIRST_CHECK):
+            return
+        stream.has_drift |= any(differing([bucket.flat[:: len(bucket.flat) // _SAMPLE | 1]], machine.group))
+        if stream.has_drift:
+            memory = [bucket.memory[name] for name in _MEMORY if name in bucket.memory]
+            references = [reference for (reference,) in bucket.wire_state.values()]
+            for tensor in (bucket.flat, *references, *memory, *(fragment.sent for fragment in stream.in_flight)):
+                machine.pass_on(tensor)
+            bucket.write_weights()
 
     def load(self, compression: str) -> int:
         "The most that a replica sends per interval, counted in weights of this compression."
@@ -258,6 +280,9 @@ class StreamEngine(GossipEngine):
         ):  # sent under another schedule
             self._mix_oldest(bucket)
             bucket.read_weights()
+        if stream.has_drift and self.workers.machine:  # compression would amplify a difference in the last bit
+            self.workers.machine.pass_on(bucket.flat[start:stop])
+            bucket.write_weights()
         tensors = bucket.flat, bucket.wire_state[group][0], bucket.memory["error"]
         forms = [stream.format(schedule.compression).of(at) for at, _ in parts]
         encoded = [
