@@ -3,7 +3,7 @@
 # The scripts differ in their headers alone. Further settings, all optional, by variables of the shell that calls sbatch:
 #   RSCD_VENV      the virtual environment       (.venv here, or else that of the rscd on PATH)
 #   RSCD_RUNS      the folder for run folders    (runs), on a file system that all nodes share; or --runs FOLDER
-#   RSCD_RESTARTS  how often workers start again from the newest checkpoint when one of them has died (3)
+#   RSCD_RESTARTS  how often workers start again from the same checkpoint when one of them has died (3)
 set -uo pipefail
 { # bash reads this whole before it runs any of it: the file may be another when a job has trained for a day
 
@@ -67,7 +67,6 @@ workers="${SLURM_NTASKS_PER_NODE}"
 cpus=$((workers * ${SLURM_CPUS_PER_TASK:-1}))
 export OMP_NUM_THREADS="${OMP_NUM_THREADS:-${SLURM_CPUS_PER_TASK:-1}}" TQDM_MININTERVAL="${TQDM_MININTERVAL:-30}"
 trap 'rm -f "$died" "$died.stopped" "$RSCD_SAVED"' EXIT
-rm -f "$RSCD_SAVED" # of a time that ended with the node
 trap 'exit 143' TERM # once srun has ended: the launchers have some seconds in which to save a run that is cancelled
 trap : USR1          # is for the launchers, which have heard it, too
 # What srun is not told, Slurm takes from the job itself: its GPUs, threads and memory. So the variables by which srun is told are removed, since they may be those
@@ -75,20 +74,22 @@ trap : USR1          # is for the launchers, which have heard it, too
 unset "${!SLURM_CPU_@}" "${!SLURM_DIST@}" "${!SLURM_GPU@}" "${!SLURM_GRES@}" "${!SLURM_HET_@}" "${!SLURM_MEM_@}" "${!SLURM_NTASKS_PER_@}" "${!SLURM_TRES_@}" \
     SLURM_CORE_SPEC SLURM_CPUS_PER_GPU SLURM_EXACT SLURM_EXCLUSIVE SLURM_NCORES_PER_SOCKET SLURM_NSOCKETS_PER_NODE SLURM_OVERCOMMIT SLURM_OVERLAP SLURM_STEP_GRES \
     SLURM_THREADS_PER_CORE SLURM_THREAD_SPEC
+restarts=0 has_saved= # since the newest checkpoint; in any attempt
 for ((attempt = 0; ; attempt++)); do
-    rm -f "$died" "$died.stopped"
+    rm -f "$died" "$died.stopped" "$RSCD_SAVED"
     export RSCD_AGAIN=$((attempt + ${SLURM_RESTART_COUNT:-0})) # not 0: this job has begun before, and goes on with the configuration that it had then
     # --wait: a launcher that outlives another by so many seconds hangs. --export: whatever SBATCH_EXPORT says, a node needs what was set here.
     srun --export=ALL --nodes="$SLURM_JOB_NUM_NODES" --ntasks="$SLURM_JOB_NUM_NODES" --ntasks-per-node=1 --cpus-per-task="$cpus" --mem=0 --wait=60 \
         bash -c "$on_node" "$rscd" "$died" "${what[@]}" --slurm --nproc "$workers" "$@"
     code=$?
     ls "${died%/*}" &>/dev/null # a network file system asks its server anew
-    [[ -e "$died" && ! -e "$died.stopped" && $attempt -lt ${RSCD_RESTARTS:-3} ]] || break
-    echo "rscd: restarting all workers from the newest checkpoint ($((attempt + 1)) of ${RSCD_RESTARTS:-3} restarts)" >&2
+    [[ ! -e "$RSCD_SAVED" ]] || restarts=0 has_saved=1
+    [[ -e "$died" && ! -e "$died.stopped" && $restarts -lt ${RSCD_RESTARTS:-3} ]] || break
+    echo "rscd: restarting all workers from the newest checkpoint ($((++restarts)) of ${RSCD_RESTARTS:-3} restarts)" >&2
 done
 if [[ $code == 75 || -e "$died.stopped" ]]; then # stopped because the time was nearly up, with everything saved
     facts="$(scontrol --oneliner show job "$SLURM_JOB_ID" 2>/dev/null | grep "^JobId=$SLURM_JOB_ID ")"
-    if [[ ! -e "$RSCD_SAVED" && ${SLURM_RESTART_COUNT:-0} -gt 0 && "$facts" =~ \ TimeLimit=([^ ]+) ]] && limit="${BASH_REMATCH[1]}" && [[ ! "$facts" =~ \ PreemptTime=[0-9] ]]; then # not ended for another job's sake
+    if [[ ! $has_saved && ${SLURM_RESTART_COUNT:-0} -gt 0 && "$facts" =~ \ TimeLimit=([^ ]+) ]] && limit="${BASH_REMATCH[1]}" && [[ ! "$facts" =~ \ PreemptTime=[0-9] ]]; then # not ended for another job's sake
         fail "job $RSCD_JOB has saved nothing since it was last stopped, and is not requeued: its time limit of $limit is too short. Submit it with a longer --time; if it was copying images, --set data.preload= reads them in place."
     fi
     scontrol requeue "$RSCD_JOB" && exit 0
