@@ -43,6 +43,7 @@ LONGEST = (  # begin first, so that no core is idle at the end; each of xdist's 
     "data_parallel",
     "devices",
     "sparse_stream",
+    "unequal_ranks",
     "slow_link_on_gpus",
     "streamed_optimizers",
     "process_group",

@@ -40,6 +40,7 @@ from ..topology import Topology
 
 # %% ../../../nbs/distributed/comm/workers.ipynb #13fb442b
 _ABSENT = "?"  # no JSON; `compare_set` returns it for a missing key, without setting that
+_LONGEST_PAUSE = 0.05  # seconds between two reads of the store
 _KEPT = 8  # meetings whose keys stay in the store, so that those at the start of a training delete none
 
 
@@ -51,14 +52,16 @@ class Barrier:
         self._meetings = 0
         self._posted: dict[str, str] = {}  # this rank's latest keys
 
-    def meet(self, call: str, mine: Any, meanwhile: Callable[[], None] | None) -> list[Any]:
+    def meet(
+        self, call: str, mine: Any, meanwhile: Callable[[], None] | None, unblock: Callable[[], bool] | None = None
+    ) -> list[Any]:
         "Post `mine`, run `meanwhile`, and wait for the values of all ranks."
         self._meetings += 1
         keys = [f"meeting-{self._meetings}/{rank}" for rank in range(self._world.size)]
         self.post(keys[self._world.rank], [call, mine])
         if meanwhile:
             meanwhile()
-        calls, values = zip(*self.wait_for(call, keys))
+        calls, values = zip(*self.wait_for(call, keys, unblock))
         if self._meetings > _KEPT:
             self._store.delete_key(f"meeting-{self._meetings - _KEPT}/{self._world.rank}")
         for rank, other in enumerate(calls):
@@ -79,22 +82,25 @@ class Barrier:
         values = [self._posted.get(key) or self._store.compare_set(key, _ABSENT, _ABSENT).decode() for key in keys]
         return None if _ABSENT in values else list(map(json.loads, values))
 
-    def wait_for(self, call: str, keys: list[str]) -> list[Any]:
+    def wait_for(self, call: str, keys: list[str], unblock: Callable[[], bool] | None = None) -> list[Any]:
         "Wait until each rank has set its key, and return the decoded JSON values."
         wait, pause = split_timeout(self._timeout)[0].total_seconds(), 0.0005
         end = time.monotonic() + wait
         while (values := self.read(keys)) is None:
+            if unblock and pause == _LONGEST_PAUSE and unblock():
+                end = time.monotonic() + wait
             if time.monotonic() > end:
                 missing = [str(rank) for rank, key in enumerate(keys) if not self._store.check([key])]
                 message = (
                     f"{call} timed out after {wait:.0f} s waiting for worker{'s' * (len(missing) > 1)} "
                     f"{', '.join(missing)}: all workers must make this call, so it cannot be inside `if rank == 0:`. "
+                    "If they have more batches than this one, train inside `with model.join():`. "
                     "If they were only slow, raise timeout."
                 )
                 self._group_store.compare_set("verdict", "", message)  # ranks that wait for a tensor report it too
                 raise PeerSilent(message)
             time.sleep(pause)
-            pause = min(2 * pause, 0.05)
+            pause = min(2 * pause, _LONGEST_PAUSE)
         return values
 
 # %% ../../../nbs/distributed/comm/workers.ipynb #1b2bbb5e
@@ -180,6 +186,7 @@ class Workers:
         self.machine: Machine | None = None  # set if machines gossip, instead of single workers
         self.places: list[Any] = []  # the `whereabouts` of each rank
         self.link: Link | None = None  # between replicas; None if it was not measured
+        self.is_communicating = False  # inside `communication()`
         self._route: GlooRoute | None = None
         self._found_machine: Machine | None = None
 
@@ -266,9 +273,10 @@ class Workers:
         call: str,  # as the user writes it, for error messages
         mine: Any = None,  # JSON-serializable
         meanwhile: Callable[[], None] | None = None,  # work that other ranks may need in order to arrive
+        unblock: Callable[[], bool] | None = None,  # likewise, but repeated while waiting; True restarts the timeout
     ) -> list[Any]:
         "Wait until all ranks reach the same call, and return `mine` of each."
-        return self.barrier.meet(call, mine, meanwhile) if self.size > 1 else [mine]
+        return self.barrier.meet(call, mine, meanwhile, unblock) if self.size > 1 else [mine]
 
     def all_ranks_reached(self, what: str, now: int, before: int, wait: float, how: Any = None) -> bool:
         "Wait up to `wait` seconds for all ranks to start `what` after `now` backward passes. `before`: the last time."
@@ -309,6 +317,7 @@ class Workers:
         kind, nothing = self.device.type, nullcontext()  # each of these contexts takes time, four times in a step
         no_autocast = torch.autocast(kind, enabled=False) if torch.is_autocast_enabled(kind) else nothing
         no_inference = torch.inference_mode(False) if torch.is_inference_mode_enabled() else nothing
+        was_communicating, self.is_communicating = self.is_communicating, True
         try:
             with no_inference, torch.no_grad(), no_autocast, on_device(self.device):
                 yield
@@ -323,10 +332,13 @@ class Workers:
             sentence = str(why)
             if isinstance(why, PeerSilent) and "no answer" in sentence:
                 sentence += (
-                    " If it had fewer batches than the others, train inside `with model.join():`. If it stopped early "
-                    "on the loss of its local replica, average that loss over the workers first (dist.all_reduce)."
+                    " If it had fewer batches than the others, or dropped some, train inside `with model.join():`. "
+                    "If it stopped early on the loss of its local replica, average that loss over the workers first "
+                    "(dist.all_reduce)."
                 )
             raise type(why)(sentence) from e
+        finally:
+            self.is_communicating = was_communicating
 
     def have_same(self, tensors: Sequence[Tensor]) -> bool:
         "Return whether the tensors are bitwise equal on all ranks."

@@ -34,6 +34,7 @@ from rscd_nb.distributed.wrapper.loaded_weights import LoadedWeights, weights_lo
 from rscd_nb.distributed.wrapper.loop_check import GradientSharing, shares_moment
 from rscd_nb.distributed.wrapper.optimizer_buckets import OptimizerBuckets
 from rscd_nb.distributed.wrapper.optimizer_hooks import register_monitor
+from rscd_nb.distributed.wrapper.stalled_ranks import StalledRanks
 from rscd_nb.distributed.wrapper.weight_edits import WeightEdits
 
 # %% ../../../nbs/distributed/wrapper/loop_monitor.ipynb #97ee005b
@@ -155,6 +156,9 @@ class LoopMonitor:
             store = PrefixStore("lookout", workers.store)
             self._lookout = Lookout(workers.world, store, workers.timeout, self._progress)
             Finalize(model, self._lookout.stop, exitpriority=-1)  # after the last messages
+        waits_anywhere = self._uses_nccl  # the GPU waits for the message, and the host at its next synchronization
+        self._stalled = StalledRanks(workers.store, lambda: waits_anywhere or workers.is_communicating)
+        Finalize(model, self._stalled.stop, exitpriority=1)
 
     def _check_start(self) -> None:
         self.loaded.check_start(self.buffers.are_shared)
@@ -209,6 +213,11 @@ class LoopMonitor:
                 self._send(buckets)
             for bucket in buckets:
                 bucket.note_own_change(is_step=True)
+        self._stalled.note_step(self._steps)
+
+    @property
+    def _steps(self) -> list[int]:
+        return [bucket.steps for bucket in self._buckets]
 
     def _notify_join(self, is_early: bool = False) -> None:
         "Notify ranks that have run out of batches of this step, once."
@@ -227,6 +236,7 @@ class LoopMonitor:
                 with self._engine.changing(buckets), _deferred([bucket for bucket in buckets if bucket.is_sent_late]):
                     self._engine.before_update(buckets, has_gradients=False)
                     self._engine.after_update(buckets)
+                self._stalled.note_step(self._steps)
 
     def _send(self, buckets: list[GossipBucket]) -> None:
         "Send the buckets that are due, now or after the loop has edited their weights."
@@ -258,8 +268,18 @@ class LoopMonitor:
     def meet(self, call: str) -> None:
         "Wait for all ranks at a call. A rank that has skipped steps catches up on their exchanges."
         self.send_late()
-        everyone = self._workers.meet(call, [bucket.steps for bucket in self._buckets], self._finish_rounds)
-        most = [max(steps) for steps in zip(*everyone)]
+        everyone = self._workers.meet(call, self._steps, self._finish_rounds, self._unblock_peers)
+        self._stalled.note_collective()
+        self._catch_up([max(steps) for steps in zip(*everyone)])
+
+    def _unblock_peers(self) -> bool:
+        "Take part in the exchanges that a stalled rank waits for. Return whether there were any."
+        before = self._steps
+        self._catch_up(self._stalled.awaited_steps())
+        return self._steps != before
+
+    def _catch_up(self, most: list[int]) -> None:
+        "Exchange without updates until the buckets have taken these numbers of steps."
         while behind := [bucket for bucket, steps in zip(self._buckets, most) if bucket.steps < steps]:
             with self._engine.changing(behind):
                 self._engine.before_update(behind, has_gradients=False)  # step by step, as the others sent them
@@ -280,6 +300,7 @@ class LoopMonitor:
             return self.evaluation.begin(self.model.training)
         is_synced, self.evaluation.is_within_step = self.model.require_backward_grad_sync, True
         if self._workers.size > 1:
+            self._stalled.note_forward()
             self.gradients.may_end_early = self.model._join_config.enable
             if self.gradients.are_averaged and is_synced:
                 Join.notify_join_context(cast(Joinable, self.model))
@@ -356,6 +377,7 @@ class LoopMonitor:
         self.evaluation.load_state_dict(state)
         self.edits.load_state_dict((state or {}).get("edits", {}))
         self._workers.meet("load_gossip_state_dict()")
+        self._stalled.note_collective()
         self.loaded.note_state((state or {}).get("was_replaced", False))
         self.evaluation.watch_module()
 
