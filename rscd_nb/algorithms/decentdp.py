@@ -19,6 +19,7 @@ from .strategy import Parallel
 from ..config import TrainConfig
 from ..core import UserError
 from ..distributed.comm.process_group import World, message_timeout
+from ..distributed.comm.transport import backend_for
 from ..distributed.topology import Topology, make_topology
 from ..torch_patches import new_groups_wait
 
@@ -157,7 +158,7 @@ class DecentDP(Parallel):
         for p in self.parameters:  # the library does not support transposed weights
             if not (p.is_contiguous() or p.ndim == 4 and p.is_contiguous(memory_format=torch.channels_last)):
                 p.data = p.data.contiguous()
-        with new_groups_wait(message_timeout(cfg.timeout, dist.get_backend())):
+        with new_groups_wait(message_timeout(cfg.timeout, backend_for(world.device))):
             self._ddp = DecentralizedDataParallel(
                 self.model,
                 self.new_optimizer,

@@ -33,7 +33,7 @@ class _Entry:
         group = dist.new_group(list(spec.ranks), spec.timeout, spec.backend)
         self.spec, self.leases = spec, WeakSet[GroupLease]()
         self._group = ref(group) if isinstance(group, dist.ProcessGroup) else None
-        if isinstance(group, dist.ProcessGroup) and {"gloo", "cpu:gloo"} & {*dist.get_backend(group).split(",")}:
+        if isinstance(group, dist.ProcessGroup) and "cpu:gloo" in dist.get_backend_config(group).split(","):
             options = dist.BarrierOptions()
             options.device = torch.device("cpu")  # `dist.barrier` would choose a GPU
             group.barrier(options).wait()
