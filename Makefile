@@ -1,20 +1,24 @@
-# The targets make .venv when it is missing or out of date. PYTHON chooses the interpreter, EXTRAS the DALI build, which later calls remember.
+# The targets make .venv when it is missing or out of date. PYTHON chooses the interpreter, EXTRAS the DALI build
+# and TORCH the build of torch, such as cu126. Later calls remember the last two.
 PYTHON ?= python3
 EXTRAS ?= $(shell cat .venv/extras 2>/dev/null || echo dali-cuda110)
 RSCD := .venv/bin/rscd
+# Only from the command line: other projects export TORCH as a version number.
+TORCH :=
+.DEFAULT_GOAL := $(if $(TORCH),.venv/installed,help)
 
-.PHONY: help quickstart test test-all test-rest test-least test-newest lab slurm-lab reports docs bench clean
+.PHONY: help quickstart test test-all test-rest test-least test-newest lab slurm-lab reports docs bench clean FORCE
 .DELETE_ON_ERROR:
 
 help:  ## list the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:[^#]*## /\t/' | expand -t 14
 
-.venv/installed: settings.ini setup.py constraints.txt
+.venv/installed: settings.ini setup.py constraints.txt $(if $(TORCH),FORCE)
 	@$(PYTHON) -c 'import sys; sys.exit(not (3, 11) <= sys.version_info < (3, 13))' || { echo "Python 3.11 or 3.12 is needed (DALI's CUDA 11 build has no other), not $$($(PYTHON) --version 2>&1); choose one with: make PYTHON=/path/to/python3"; exit 1; }
 	@[ "$$(uname)" = Linux ] || { echo "rscd-nb needs Linux, for the supervision of its processes."; exit 1; }
 	rm -f $@
 	$(PYTHON) -m venv .venv
-	.venv/bin/python .ci/install.py '$(EXTRAS)'
+	.venv/bin/python .ci/install.py '$(EXTRAS)' pinned '$(TORCH)'
 	echo '$(EXTRAS)' > .venv/extras
 	touch $@
 

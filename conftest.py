@@ -21,6 +21,7 @@ import pytest
 import suite
 
 from rscd_nb.core import cores
+from rscd_nb.distributed.comm.gpu_check import gpu_status
 
 MEMORY = 5e9  # bytes that a test may need
 
@@ -88,6 +89,9 @@ def pytest_configure(config: pytest.Config) -> None:
         folder = tempfile.TemporaryDirectory(prefix="rscd-tests-")
         os.environ["RSCD_TEST_CACHE"] = folder.name
         config.add_cleanup(folder.cleanup)
+        if problem := gpu_status().problem:
+            print(f"the tests run on the CPU, because {problem}")
+            os.environ["CUDA_VISIBLE_DEVICES"] = ""
         with suppress(OSError):  # in a fresh clone, the read-only `git status` of each run would hash every file
             subprocess.run(["git", "update-index", "-q", "--refresh"], cwd=suite.ROOT, capture_output=True)
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # of a cancelled job: the tests end, too

@@ -1,4 +1,6 @@
-"""Install the package with what it needs, at the versions of constraints.txt: `install.py EXTRAS [least | newest]`.
+"""Install the package with what it needs: `install.py EXTRAS [VERSIONS [BUILD]]`.
+
+VERSIONS is pinned, least or newest, and BUILD a build of torch, such as cu126.
 
 uv does it in a fraction of pip's time, and is told where pip is set to look for packages. Where it fails, pip does."""
 
@@ -8,8 +10,11 @@ import re
 import shlex
 import subprocess
 import sys
+from contextlib import nullcontext
+from functools import partial
 from pathlib import Path
 
+import torch_build
 from quarto import install_launcher
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -53,19 +58,31 @@ def version_arguments(versions: str) -> list[str]:
     if versions == "least":
         promised = re.findall(r"\b(torch|torchvision|wandb|timm)>=([\d.]+)", (ROOT / "settings.ini").read_text())
         return [f"{name}=={version}" for name, version in promised]
-    return {"pinned": ["--constraint", "constraints.txt"], "newest": ["--upgrade"]}[versions]
+    return ["--upgrade"] if versions == "newest" else ["--constraint", torch_build.write_constraints()]
+
+
+def pip_install(*arguments: str, may_fail: bool = False) -> bool:
+    """Install with uv, or else with pip, and return whether that worked. With `may_fail`, errors go to a log file."""
+    uv = [str(Path(sys.executable).with_name("uv")), "pip", "install", "--python", sys.executable]
+    with open(torch_build.LOG, "w") if may_fail else nullcontext(sys.stderr) as errors:
+        run = partial(subprocess.run, cwd=ROOT, stderr=errors)
+        try:
+            run([*PIP, "install", "--quiet", "--constraint", "constraints.txt", "uv"], check=True)
+            run([*uv, "--quiet", *arguments], env=uv_environment(), check=True)
+            return True
+        except (OSError, subprocess.CalledProcessError) as e:
+            print(f"uv did not install the package ({e}); pip does", file=errors, flush=True)
+            return not run([*PIP, "install", "--no-compile", "--quiet", *arguments]).returncode
 
 
 def install(extras: str, versions: str = "pinned") -> None:
-    """Install the package as it lies here, with these extras."""
-    what = ["--quiet", *version_arguments(versions), "--editable", f".[{extras}]"]
-    try:
-        subprocess.run([*PIP, "install", "--quiet", "--constraint", "constraints.txt", "uv"], cwd=ROOT, check=True)
-        uv = [str(Path(sys.executable).with_name("uv")), "pip", "install", "--python", sys.executable]
-        subprocess.run([*uv, *what], cwd=ROOT, env=uv_environment(), check=True)
-    except (OSError, subprocess.CalledProcessError) as e:
-        print(f"uv did not install the package ({e}); pip does", file=sys.stderr)
-        subprocess.run([*PIP, "install", "--no-compile", *what], cwd=ROOT, check=True)
+    """Install the package as it lies here, with these extras. The installed build of torch stays."""
+    is_users = torch_build.is_users()
+    if not pip_install(*version_arguments(versions), "--editable", f".[{extras}]"):
+        replace = ", or replace your torch with make TORCH=cu126 or TORCH=cu130" * is_users
+        sys.exit(f"the installation failed; correct the error above{replace}.")
+    if not is_users:
+        torch_build.mark_as_ours()
 
 
 def install_git_hooks(root: Path) -> None:
@@ -107,11 +124,18 @@ def compile_imported() -> None:
         sys.exit(code)
 
 
-if __name__ == "__main__":
-    install(*sys.argv[1:])
+def main(extras: str, versions: str = "pinned", build: str = "") -> None:
+    """Install and prepare everything."""
+    if versions == "pinned":
+        print(torch_build.provide(build, partial(pip_install, may_fail=True)), flush=True)
+    install(extras, versions)
     compile_imported()
     is_main = Path(sys.prefix).resolve() == (ROOT / ".venv").resolve()  # not that of test-least or test-newest
-    if is_main and "dev" in sys.argv[1].split(","):
+    if is_main and "dev" in extras.split(","):
         install_git_hooks(ROOT)
         install_save_hook(Path(sys.prefix))
         install_launcher(Path(sys.prefix))
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -110,6 +110,7 @@ website:
           - distributed/comm/gradient_ranges.ipynb
           - distributed/comm/process_group.ipynb
           - distributed/comm/devices.ipynb
+          - distributed/comm/gpu_check.ipynb
       - section: Replica
         contents:
           - distributed/replica/local_replica.ipynb
@@ -139,6 +140,7 @@ website:
         contents:
           - distributed/wrapper/lightning_stop.ipynb
           - distributed/wrapper/loop_monitor.ipynb
+          - distributed/wrapper/stalled_ranks.ipynb
           - distributed/wrapper/optimizer_hooks.ipynb
           - distributed/wrapper/evaluation.ipynb
           - distributed/wrapper/optimizer_buckets.ipynb

@@ -727,15 +727,16 @@ def environment():
     import torch
 
     from rscd_nb.distributed.comm.devices import nccl_version
+    from rscd_nb.distributed.comm.gpu_check import start_gpu
     from rscd_nb.jobs.netlab import obstacle
     from rscd_nb.jobs.slurmlab import missing_daemons
 
-    gpus = [torch.cuda.get_device_name(i) for i in range(torch.cuda.device_count())]
+    gpus = [start_gpu(i) for i in range(torch.cuda.device_count())]
     lines = {name: _installed(name) or "missing" for name in ("rscd-nb", "torch", "torchvision", "decent-dp", "papermill", "nbdev", "jupyterlab", "wandb")}
     lines |= {
         "python": f"{platform.python_version()} on {platform.platform()}",
         "CPUs": f"{cores()}" + (f" of {os.cpu_count()} (limited by affinity or a CPU quota)" if cores() < os.cpu_count() else ""),
-        "GPUs": ", ".join(gpus) or "none: training runs on the CPU",
+        "GPUs": ", ".join([gpu.name for gpu in gpus if gpu.name] + sorted({gpu.problem for gpu in gpus} - {""})) or "none: training runs on the CPU",
         "NCCL": nccl_version() or "missing",
         "DALI": _dali() or "missing: images are decoded with torchvision (install with: pip install -e '.[dali-cuda110]')",
         "network emulation": obstacle() or "ready",

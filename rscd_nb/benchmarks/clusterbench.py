@@ -36,7 +36,8 @@ from ..models.resnet50 import find_model, make_model
 from ..jobs.processes import start_forkserver
 from ..algorithms.registry import check_strategy
 from ..training.train import check_batch, check_shapes
-from ..distributed.comm.process_group import World, pick_device, process_group
+from ..distributed.comm.process_group import World, check_device, process_group
+from ..distributed.comm.transport import backend_for
 
 # %% ../../nbs/benchmarks/66_clusterbench.ipynb #40c52325
 TIMED = ("DDP", "DDP bf16", "DDP PowerSGD 4", "local SGD 4", "DiLoCo int4 16", "decent-dp one-peer-exp", "Gossip fp32", "Gossip int2", "Gossip int2 ATC")
@@ -235,7 +236,7 @@ def _worker(methods: dict[str, dict], base: dict, classes: int, seconds: float, 
         told = [None] * world.size
         dist.all_gather_object(told, facts)
         nodes = {"workers": world.size, "nodes": world.size // world.local_size, "per_node": world.local_size}
-        setting = {"device": world.device.type, "backend": dist.get_backend(), "threads": torch.get_num_threads(), "parameters": numbers}
+        setting = {"device": world.device.type, "backend": backend_for(world.device), "threads": torch.get_num_threads(), "parameters": numbers}
     nodes_facts = told[:: world.local_size]
     facts = {k: v for k, v in told[0].items() if k not in ("host", "own")}
     facts |= {"others": others_of(nodes_facts), "stolen": max(theirs["stolen"] for theirs in nodes_facts)}
@@ -253,7 +254,7 @@ def _check(cfg: TrainConfig, workers: int, minutes: float, classes: int) -> None
     find_model(cfg.model)
     check_batch(cfg, workers)
     check_shapes(cfg, classes, cfg.batch_size // workers)
-    pick_device(cfg.device)
+    check_device(cfg.device)
 
 # %% ../../nbs/benchmarks/66_clusterbench.ipynb #992469bb
 @contextmanager

@@ -18,6 +18,7 @@ from typing import Any
 
 import numpy as np
 import torch
+from loguru import logger
 from PIL import Image, ImageOps
 from torch import Tensor, nn
 from torchvision.transforms.v2 import functional as F
@@ -38,6 +39,7 @@ from rscd_nb.data.loader import (
     centre_window,
     loader_class,
 )
+from ..distributed.comm.gpu_check import start_gpu
 from ..distributed.comm.process_group import pick_device
 from ..training.checkpoint import load_model
 from ..training.outliers import is_outlier, traits_of
@@ -325,16 +327,25 @@ def _name_of(file: Any, position: int) -> str:
     return name if isinstance(name, str) else f"image {position + 1}"
 
 # %% ../../nbs/inference/classifier.ipynb #434e14e8
+def _usable_device(device: str) -> torch.device:  # raises UserError
+    if (place := pick_device(device)).type == "cpu" or not (problem := start_gpu().problem):
+        return place
+    if device != "auto":
+        raise UserError(f'{problem}, or pass device="cpu".')
+    logger.warning(f"classifying on the CPU, because {problem}")
+    return torch.device("cpu")
+
+
 def load_classifier(
     run: str | Path,  # a run folder, the name of one in `runs`, or "latest"
     runs: str | Path = "runs",  # the folder in which names are looked up
-    device: str = "auto",  # "cpu", "cuda", or "auto" for a GPU if there is one
+    device: str = "auto",  # "cpu", "cuda", or "auto" for a GPU if torch can use one
 ) -> Classifier:
     """Load a run's trained model in evaluation mode, with the preprocessing of its validation.
 
     Call the result on an image or a path to get the top classes and their probabilities, or on a list for several.
     Raises `UserError` if the run does not exist or has no saved model."""
-    folder, place = find_run(run, runs), pick_device(device)
+    folder, place = find_run(run, runs), _usable_device(device)
     model, classes = load_model(folder)
     state = torch.load(folder / _MODEL, map_location="cpu", weights_only=True, mmap=True)
     cfg = TrainConfig.model_validate(state["train"])

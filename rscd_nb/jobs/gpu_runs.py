@@ -7,11 +7,8 @@ __all__ = []
 
 # %% ../../nbs/jobs/gpu_runs.ipynb #17e69c5f
 import re
-import subprocess
-import sys
 from collections.abc import Generator
 from contextlib import ExitStack, contextmanager, suppress
-from functools import cache
 from glob import escape
 from itertools import chain, count
 from pathlib import Path
@@ -19,17 +16,13 @@ from pathlib import Path
 from loguru import logger
 
 from ..core import Lock, UserError, is_held, read_json
+from ..distributed.comm.gpu_check import gpu_status
 from ..records import packed_run, packed_runs
 
 # %% ../../nbs/jobs/gpu_runs.ipynb #b46d5891
-@cache
 def local_gpu(device: str) -> str | None:
     "The model of the GPU that `train.device` selects on this machine; None for the CPU."
-    if device == "cpu" or not any(Path("/dev", driver).exists() for driver in ("nvidiactl", "dxg", "kfd")):
-        return None
-    command = [sys.executable, "-P", "-c", "import torch; print(torch.cuda.get_device_name(0))"]
-    done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True)
-    return None if done.returncode else done.stdout.splitlines()[-1]  # torch sees no GPU
+    return None if device == "cpu" else gpu_status().name or None
 
 # %% ../../nbs/jobs/gpu_runs.ipynb #0a8bcc4b
 def _tag(gpu: str) -> str:

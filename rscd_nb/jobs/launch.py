@@ -196,7 +196,7 @@ def launch(
     "Run an experiment with several workers. A finished run is not run again, an interrupted one goes on."
     if not start:
         start_forkserver()  # it imports while this process does, and looks at the data
-    from rscd_nb.distributed.comm.process_group import pick_device
+    from rscd_nb.distributed.comm.process_group import check_device, pick_device
     from rscd_nb.training.checkpoint import images_of
     from rscd_nb.training.own_files import forget_edited_modules
     from rscd_nb.training.same_run import check_same_run
@@ -218,6 +218,8 @@ def launch(
     begun = config_of_job(runs, cluster) if cluster else None
     if begun and f"-w{world_size}-" not in (first := begun.resolve().parent.name):
         raise UserError(f"job {cluster.job} began as {first} and has {world_size} workers now; give it as many nodes as before, by a --nodes without a range.")
+    if not (run_dir / "record.json").is_file():
+        check_device(cfg.train.device)
     leads = cluster is None or cluster.node == 0 or cluster.own_folders
     with _folder(cfg, run_dir, begun, cluster) as run_dir, _stoppable(), getting_on(run_dir, cluster):
         if not cluster:

@@ -15,6 +15,7 @@ from loguru import logger
 from ..config import Config, TrainConfig
 from ..core import UserError
 from ..data.pipeline import read_dataset
+from ..distributed.comm.process_group import check_device
 from ..distributed.comm.transport import check_unlike
 from ..distributed.topology import make_topology
 from .run_names import run_id
@@ -31,6 +32,7 @@ def spec_of_training(
     runs: Path,  # the folder that run folders go to
 ) -> JobSpec:  # raises UserError
     "What machines compare that are to train together."
+    check_device(cfg.train.device)
     halves = cfg.model_dump(mode="json")
     settings = {f"{half}.{key}": str(value) for half in halves for key, value in halves[half].items()}
     for place in ("data.root", "data.preload"):

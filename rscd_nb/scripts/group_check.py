@@ -58,8 +58,9 @@ def wrap_without_nccl(
 
 # %% ../../nbs/scripts/group_check.ipynb #374c3f43
 def needed_nccl(error: str) -> bool:
-    "Whether a worker's error is one that a missing GPU or another version of NCCL causes."
-    return bool(re.search("NCCL|no NVIDIA driver|No CUDA GPUs|not compiled with CUDA|_cuda_setDevice", error))
+    "Whether a worker's error is one that a missing or unusable GPU, or another version of NCCL, causes."
+    unusable = "NVIDIA driver|CUDA driver|cudaGetDeviceCount|no kernel image"
+    return bool(re.search(f"NCCL|No CUDA GPUs|not compiled with CUDA|_cuda_setDevice|{unusable}", error))
 
 # %% ../../nbs/scripts/group_check.ipynb #eaddcc5e
 def init_alone(

@@ -23,6 +23,7 @@ from loguru import logger
 
 from ..core import UserError, check_folder, is_own
 from ..distributed.comm.devices import gpu_count
+from ..distributed.comm.gpu_check import gpu_status
 from ..distributed.comm.process_group import CLOSED
 from ..distributed.methods import METHODS, check_auto, find_method
 from ..launcher.agent import environment_with, error_in, how_it_ended, run_agent, threads_each
@@ -141,6 +142,13 @@ def plan_for(
     return Plan("", options | ({"between": "machines"} if by_machines else {}), method=method)
 
 
+def _why_no_nccl(cluster: Cluster | None) -> str:
+    "The error for a script that uses NCCL; empty if nothing is known against it."
+    if problem := gpu_status().problem:
+        return f"{problem}, or train on the CPU with gloo."
+    return cluster.nccl_conflict if cluster else ""
+
+
 def measure_script(
     script: Sequence[str],  # and its arguments; a module after "-m"
     nproc: int,  # workers on this machine
@@ -149,7 +157,7 @@ def measure_script(
 ) -> list[dict[str, Any]]:  # what each worker here has noted; raises UserError or RunFailed
     "Run a script made for DistributedDataParallel."
     with tempfile.TemporaryDirectory(prefix="rscd-") as notes:
-        plan = replace(plan, notes=notes, nccl_conflict=cluster.nccl_conflict if cluster else "")
+        plan = replace(plan, notes=notes, nccl_conflict=_why_no_nccl(cluster))
         in_order = os.environ.get("NCCL_LAUNCH_ORDER_IMPLICIT", "1")  # NCCL reads it once, at its first kernel
         with environment_with(OMP_NUM_THREADS=str(threads_each(nproc)), NCCL_LAUNCH_ORDER_IMPLICIT=in_order):
             try:
@@ -210,6 +218,8 @@ def run_plan(
 ) -> list[str]:  # what a step took and sent, in sentences; raises UserError or RunFailed
     "Run a script made for DistributedDataParallel, and tell what its steps took."
     check_script(script)
+    if problem := gpu_status().problem:  # the script may choose the CPU by itself
+        logger.warning(problem)
     if plan.save_mean:
         path = Path(plan.save_mean)
         if path.is_dir():

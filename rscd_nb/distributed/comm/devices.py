@@ -20,6 +20,8 @@ import torch.cuda.nccl
 from torch import Tensor
 from torch.futures import Future
 
+from rscd_nb.distributed.comm.gpu_check import gpu_status
+
 # %% ../../../nbs/distributed/comm/devices.ipynb #03c4636a
 def is_gpu(device: torch.device) -> bool:
     "Whether a device has its own memory and runs asynchronously to the host."
@@ -44,8 +46,8 @@ def synchronize(device: torch.device) -> None:
 
 # %% ../../../nbs/distributed/comm/devices.ipynb #14aa5b8d
 def gpu_count() -> int:
-    "Number of GPUs that this process can see."
-    return torch.cuda.device_count()
+    "Number of GPUs that this process can see; 0 if torch cannot use them."
+    return 0 if gpu_status().problem else torch.cuda.device_count()
 
 
 def gpu_in_use() -> torch.device | None:

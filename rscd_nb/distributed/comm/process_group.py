@@ -31,6 +31,7 @@ from torch.distributed.elastic.multiprocessing.errors import get_error_handler
 
 from ...core import UserError
 from .devices import set_device
+from .gpu_check import GpuStatus, gpu_status, start_gpu
 
 # %% ../../../nbs/distributed/comm/process_group.ipynb #71cd6f42
 _TRIM_THRESHOLD, _TOP_PAD, _MMAP_THRESHOLD = -1, -2, -3
@@ -62,32 +63,15 @@ def pick_device(
     return torch.device("cuda", local_rank % gpus)
 
 
-def _runs_on(capability: tuple[int, int], built_for: list[str]) -> bool:
-    "Return whether a GPU of this compute capability can run code built for one of these architectures."
-    for name in built_for:
-        kind, _, number = name.partition("_")
-        if kind not in ("sm", "compute"):  # AMD's names
-            return True
-        digits = "".join(filter(str.isdigit, number))  # sm_90a
-        major, minor = int(digits[:-1]), int(digits[-1])
-        if (major, minor) <= capability and (kind == "compute" or major == capability[0]):
-            return True
-    return False
+def _refuse_unusable(gpu: GpuStatus) -> None:
+    if gpu.problem:
+        raise UserError(f"{gpu.problem}, or set train.device=cpu.")
 
-
-def _check_gpu(device: torch.device) -> None:
-    "Raise `UserError` if torch or the driver cannot use the GPU. Call it in the process that will train."
-    this = f"torch {torch.__version__} for CUDA {torch.version.cuda}"
-    versions = "https://pytorch.org/get-started/previous-versions"
-    other = f"install a torch for this machine's CUDA and GPU ({versions}), or set train.device=cpu."
-    try:
-        capability, name = torch.cuda.get_device_capability(device), torch.cuda.get_device_name(device)
-    except (AssertionError, RuntimeError) as e:
-        gpu = f"GPU of {platform.node()} ({str(e).splitlines()[0].rstrip('.')})"
-        raise UserError(f"{this} cannot use the {gpu}; update the driver, or {other}") from None
-    if not _runs_on(capability, torch.cuda.get_arch_list()):
-        gpu = f"{name} of {platform.node()} (compute capability {'.'.join(map(str, capability))})"
-        raise UserError(f"{this} has no code for the {gpu}; {other}")
+# %% ../../../nbs/distributed/comm/process_group.ipynb #a63e9112
+def check_device(device: str) -> None:
+    "Raise `UserError` if `train.device` selects a GPU that is missing or unusable. A launcher may call it."
+    if pick_device(device).type == "cuda":
+        _refuse_unusable(gpu_status())
 
 # %% ../../../nbs/distributed/comm/process_group.ipynb #4ffb7c96
 @dataclass(frozen=True)
@@ -125,7 +109,7 @@ class World:
         rank, size, local_rank, local_size = (int(os.environ.get(name, default)) for name, default in names.items())
         where = pick_device(device, local_rank)
         if where.type == "cuda":
-            _check_gpu(where)
+            _refuse_unusable(start_gpu(where.index))
         shares_gpu = where.type == "cuda" and local_size > torch.cuda.device_count()
         return cls(rank, size, local_rank, local_size, where, shares_gpu)
 
