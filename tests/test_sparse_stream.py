@@ -1,4 +1,4 @@
-"""The sparse stream with real workers: resuming, edits, unequal machines, and when `auto` chooses it."""
+"""The sparse stream with real workers: resuming, edits, unequal machines, and its automatic schedule."""
 
 import io
 import unittest
@@ -125,34 +125,18 @@ def steps_of(seconds: float) -> Any:
 
 
 def automatic_choice() -> None:
+    """`auto` is sparse only on request, or if the saved stream was."""
     with steps_of(0.05):
-        for options in ({"topology": "ring"}, {"compression": "int4"}, {"method": "diloco"}):
-            (kept := Training(SLOW, sync_every="auto", **options)).run(2)
-            assert not kept.is_sparse, options
-        (sparse := Training(SLOW, sync_every="auto")).run(50)
-        assert sparse.model.schedules[-1]["compression"] == "sparse" and sparse.averaged_loss() < 1
-        fast = Link(bandwidth=1e9, latency=0.0)
-        (again := sparse.resumed(fast, sync_every="auto")).run(2)
-        assert again.is_sparse
-        for saved in (Training(fast, sync_every="auto"), Training(sync_every=9, overlap=2)):
-            saved.run(20)
-            (again := saved.resumed(SLOW, sync_every="auto")).run(30)
-            assert not (saved.is_sparse or again.is_sparse) and again.averaged_loss() < 1
-    with steps_of(0.5):  # the link is fast enough for steps of this length
-        (left := Training(SLOW, sync_every="auto")).run(5)
-        assert left.is_sparse
-        left.run(45)
-        assert not left.is_sparse and left.averaged_loss() < 1
-
-
-def automatic_choice_by_optimizer() -> None:
-    """Three replicas: the first machine has two of the four workers."""
-    for kind, is_sparse in ((torch.optim.AdamW, False), (torch.optim.SGD, True)):
-        with patch("rscd_nb.distributed.replica.local_replica.count_workers", return_value=(2, 1, 1)):
-            training = Training(SLOW, sync_every="auto", between="machines")
-        training.optimizer = kind(training.net.parameters(), 0.01)
-        training.run(5)
-        assert training.is_sparse == is_sparse, kind
+        for kind in (torch.optim.AdamW, torch.optim.SGD):
+            dense = Training(SLOW, sync_every="auto")
+            dense.optimizer = kind(dense.net.parameters(), 0.01)
+            dense.run(25)
+            assert dense.model.schedules and not dense.is_sparse
+        for steps, link in ((3, SLOW), (50, Link(bandwidth=1e9, latency=0.0))):  # before the first measurement, too
+            (sparse := Training(SLOW, sync_every="auto", compression="sparse")).run(steps)
+            (again := sparse.resumed(link, sync_every="auto")).run(55 - steps)
+            assert again.is_sparse and again.model.schedules[-1]["compression"] == "sparse"
+            assert again.averaged_loss() < 1
 
 
 def configured(**keys: Any) -> Tensor:
@@ -182,7 +166,7 @@ def in_group(*checks: Callable[[], None]) -> None:
 class SparseStream(unittest.TestCase):
     def test_scripts(self) -> None:
         fixed = fixed_schedule, edits, edits_in_every_step, weighted_by_machine
-        run_workers(in_group, 4, *fixed, automatic_choice, automatic_choice_by_optimizer)
+        run_workers(in_group, 4, *fixed, automatic_choice)
 
     def test_configured_runs(self) -> None:
         run_workers(in_group, 4, simulated_equals_real)

@@ -25,23 +25,24 @@ from rscd_nb.config import TrainConfig
 from rscd_nb.distributed.comm.process_group import World, process_group
 
 LOSSES, STEP_TIMES = Path("runs/machines_worth.csv"), Path("runs/machines_worth_step_times.csv")
-ALLREDUCE, STREAM = "All-Reduce", "streaming gossip"
+ALLREDUCE, STREAM, SPARSE = "All-Reduce", "streaming gossip", "sparse stream"
 STEPS, SEEDS = 1560, range(1, 6)
 LENGTHS = 1, 2, 3, 4, 6, 8  # of one machine's trainings, in multiples of STEPS
 BATCH = {"GPT": 4, "CIFAR-10": 32}  # per machine
 FIRST_RATE = {"GPT": 4e-3, "CIFAR-10": 16e-3}  # where the tuning starts
-SCHEDULES: dict[int, dict[str, Any]] = {  # by machines: what sync_every="auto" chooses in `measure_step_times`
-    2: {"wire": "int4", "sync_every": 18, "overlap": 2},
-    4: {"wire": "sparse", "sync_every": 3, "overlap": 2},
+SCHEDULES: dict[tuple[str, int], dict[str, Any]] = {  # what sync_every="auto" chooses in `measure_step_times`
+    (STREAM, 2): {"wire": "int4", "sync_every": 18, "overlap": 2},
+    (STREAM, 4): {"wire": "int2", "sync_every": 9, "overlap": 2},
+    (SPARSE, 4): {"wire": "sparse", "sync_every": 3, "overlap": 2},
 }
 
 
 def train(task: str, method: str, machines: int, steps: int, lr: float, seed: int) -> dict[str, float]:
-    """The final score of the averaged model. A seed gives both methods the same weights and batches."""
+    """The final score of the averaged model. A seed gives all methods the same weights and batches."""
     settings: dict[str, Any] = {"optimizer": "adamw", "beta2": 0.95, "weight_decay": 0.05, "label_smoothing": 0.0}
     settings |= {"model": "gpt", "crop": CONTEXT} if task == "GPT" else {"crop": 32}  # the shape of the inputs
-    if method == STREAM:
-        settings |= {"strategy": "gossip", "correct_noise": True} | SCHEDULES[machines]
+    if method != ALLREDUCE:
+        settings |= {"strategy": "gossip", "correct_noise": True} | SCHEDULES[method, machines]
     workers = 1 if (task, method) == ("GPT", ALLREDUCE) else machines  # without BatchNorm, one large batch is the same
     cfg = TrainConfig(**settings, simulate=workers, batch_size=machines * BATCH[task], lr=lr, epochs=8, warmup_epochs=1)
     torch.manual_seed(seed)
@@ -71,7 +72,7 @@ def tuned_loss(task: str, method: str, machines: int, steps: int, seed: int) -> 
 def train_all(task: str) -> None:
     """Train one machine ever longer, until it ends below all others."""
     for seed in tqdm(SEEDS, unit="seed"):
-        lowest = min(tuned_loss(task, method, n, STEPS, seed) for n in SCHEDULES for method in (ALLREDUCE, STREAM))
+        lowest = min(tuned_loss(task, method, n, STEPS, seed) for own, n in SCHEDULES for method in (ALLREDUCE, own))
         for length in LENGTHS:
             if tuned_loss(task, ALLREDUCE, 1, length * STEPS, seed) <= lowest:
                 break
@@ -79,8 +80,11 @@ def train_all(task: str) -> None:
 
 def measure_step_times() -> None:
     """Time streaming gossip beside computing alone, with 10 ms of one-way latency."""
-    methods = {STREAM: {"strategy": "gossip", "sync_every": "auto"}}
-    for machines in [n for n in SCHEDULES if not stored(STEP_TIMES, machines=n)]:
+    for method, machines in SCHEDULES:
+        if stored(STEP_TIMES, method=method, machines=machines):
+            continue
+        wire = {"wire": "sparse"} if method == SPARSE else {}
+        methods = {STREAM: {"strategy": "gossip", "sync_every": "auto"} | wire}
         record = bench_network(["100mbit"], machines, methods, "resnet50", blocks=3, latency=0.01, sleep=0.06)
         if load := company(record):
             sys.exit(load)
@@ -88,7 +92,7 @@ def measure_step_times() -> None:
         chosen = [row["schedules"][-1] for row in record["rows"] if row.get("schedules")][-1]
         schedule = {key: chosen[key] for key in ("compression", "sync_every", "overlap")}
         times = {"alone": seconds["compute only"], "streaming": seconds[STREAM]}
-        append(STEP_TIMES, {"machines": machines} | times | schedule)
+        append(STEP_TIMES, {"method": method, "machines": machines} | times | schedule)
 
 
 if __name__ == "__main__":

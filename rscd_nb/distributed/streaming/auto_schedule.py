@@ -62,15 +62,6 @@ def for_replicas(schedule: Schedule, replicas: int) -> Schedule:
         return Schedule(2 * schedule.sync_every, schedule.overlap, "int4", *default_outer_step(2 * schedule.sync_every))
     return schedule
 
-# %% ../../../nbs/distributed/streaming/auto_schedule.ipynb #1b024754
-SPARSE_REPLICAS, SPARSE_REPLICAS_WITH_SGD = range(4, 9), range(3, 5)
-
-
-def prefers_sparse(sparse: Schedule, dense: Schedule) -> bool:
-    "Whether the first of two schedules for the same conditions is expected to reach a lower loss."
-    longest = max(min(dense.sync_every - 1, 8), min(dense.sync_every // 2, 20))
-    return dense.has_outer_step and sparse.sync_every <= longest and sparse.overlap <= 4
-
 # %% ../../../nbs/distributed/streaming/auto_schedule.ipynb #4650b25c
 def with_outer_step(schedule: Schedule) -> Schedule:
     "The schedule itself if it has an outer step, or else a longer one that has."

@@ -31,7 +31,6 @@ from rscd_nb.distributed.streaming.auto_schedule import (
     Measurement,
     choose_schedule,
     for_replicas,
-    prefers_sparse,
     with_outer_step,
 )
 from rscd_nb.distributed.streaming.script_collectives import CollectiveTimer, Site, advice_by_cure
@@ -71,7 +70,6 @@ def _combine(replicas: list[Measurement]) -> Measurement:
 # %% ../../../nbs/distributed/streaming/pacer.ipynb #26453e42
 _FIRST_WINDOW, _WINDOW, _PROBE_EVERY = 7, 16, 64  # steps
 _TYPICAL_STEP = 0.05  # seconds; a guess that is too long would make training wait
-_SHORT_STEP = 0.01  # seconds; a link that suffices for such steps needs no sparse stream
 _PATIENCE = 3  # windows
 _named: set[str] = set()  # the cures that any pacer of this process has named
 
@@ -91,7 +89,6 @@ class Pacer:
         load: Callable[[str], int],  # the weights that are sent per interval, counted in a compression
         compression: str,  # with the fewest bits that it may choose
         needs_outer_step: bool = False,
-        may_be_sparse: bool = False,
     ) -> None:
         self._workers, self._exchange = workers, bucket.exchange
         if workers.models > 2:  # the bucket's topology may have no group of all replicas
@@ -107,16 +104,7 @@ class Pacer:
         self.link = LinkMeter(workers.device, workers.process_group)
         self._begin_window(0)
         assert workers.link
-        conditions = Conditions(_TYPICAL_STEP, *workers.link)
-        self._given = self.controller = _new_controller(conditions, load, compression)
-        hurried = _new_controller(replace(conditions, step=_SHORT_STEP), load, compression)
-        if may_be_sparse and hurried.schedule.has_outer_step:
-            # until the first measurement decides, because a stream cannot become sparse without an exact mean
-            self.controller = _new_controller(conditions, load, "sparse")
-
-    def undo_sparse(self) -> None:
-        "Use the compression that was given, for a saved stream that was not sparse."
-        self.controller = self._given
+        self.controller = _new_controller(Conditions(_TYPICAL_STEP, *workers.link), load, compression)
 
     @property
     def schedule(self) -> Schedule:
@@ -176,7 +164,8 @@ class Pacer:
         if self.history:
             controller.update(measured, load(controller.compression))
         else:
-            self._choose_first(replace(controller.conditions, step=measured.step, jitter=measured.jitter), load)
+            conditions = replace(controller.conditions, step=measured.step, jitter=measured.jitter)
+            self.controller = _new_controller(conditions, load, controller.compression)
         if self.schedule != before or not self.history:
             self._begin_window(step + before.overlap + 1)
             self.history.append(_entry(step, self.schedule, self.controller.conditions))
@@ -184,13 +173,6 @@ class Pacer:
         elif _is_capped(controller, measured) and not (self._has_warned or self.label):
             self._has_warned = True
             self._log("WARNING", _CAPPED.format(100 * measured.wait / (measured.wait + measured.step)))
-
-    def _choose_first(self, conditions: Conditions, load: Callable[[str], int]) -> None:
-        "Choose the first measured schedule, and decide for good whether the stream is sparse."
-        self.controller = _new_controller(conditions, load, self.controller.compression)
-        if self.controller.compression == "sparse":
-            given = _new_controller(conditions, load, self._given.compression)
-            self.controller = self.controller if prefers_sparse(self.controller.schedule, given.schedule) else given
 
     def _name_collective(self, measured: Measurement) -> None:
         "Warn once if the script's collectives have taken over a tenth of the time in some windows in a row."

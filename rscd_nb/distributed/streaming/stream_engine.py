@@ -23,9 +23,7 @@ from rscd_nb.distributed.comm.transport import Pending
 from rscd_nb.distributed.compression import BLOCK
 from rscd_nb.distributed.engine import GossipEngine
 from rscd_nb.distributed.replica.bucket import GossipBucket
-from rscd_nb.distributed.replica.options import default_topology
 from rscd_nb.distributed.replica.schedule import STREAM_BITS, Schedule
-from rscd_nb.distributed.streaming.auto_schedule import SPARSE_REPLICAS, SPARSE_REPLICAS_WITH_SGD
 from rscd_nb.distributed.streaming.fragment_format import Format, load_kernels
 from rscd_nb.distributed.streaming.held_exchange import HeldExchange
 from rscd_nb.distributed.streaming.pacer import Pacer
@@ -98,8 +96,6 @@ class Stream:
         self.is_sparse, self.has_drift = was_sparse, state.get("has_drift", False)
         if self.pacer and state["pacer"]:
             self.pacer.load_state_dict(state["pacer"], step)
-        elif self.pacer and not was_sparse:
-            self.pacer.undo_sparse()
         self.position, self.sent_ahead, self.mean = Position(*state["position"]), state["sent_ahead"], None
         self.least = Format(state["least"]) if "least" in state else Format.uniform(self.least.boundary(1, 1))
         self.in_flight = [Fragment.from_state(saved, device) for saved in state["in_flight"]]
@@ -133,20 +129,11 @@ class StreamEngine(GossipEngine):
     def plan_buckets(self, named: Sequence[tuple[str, Tensor]]) -> list[tuple[list[tuple[str, Tensor]], int]]:
         return [(list(named), 0)]
 
-    def _may_be_sparse(self, is_adaptive: bool) -> bool:
-        "Whether `auto` may choose the sparse stream, which replaces the default compression and topology."
-        options, replicas = self.options, self.workers.models
-        is_default = options.topology is None or self.topology.name == default_topology(replicas) != "ring"
-        is_measured = replicas in (SPARSE_REPLICAS if is_adaptive else SPARSE_REPLICAS_WITH_SGD)
-        return is_measured and options.compression == "int2" and is_default
-
     @contextmanager
     def loading_kernels(self) -> Generator[None]:
         with ThreadPoolExecutor(1) as background:
             if self.workers.device.type == "cpu" and self.workers.link:
-                background.submit(
-                    _load_kernels, self.options.compression, self._may_be_sparse(True) or self._may_be_sparse(False)
-                )
+                background.submit(_load_kernels, self.options.compression)
             yield
 
     def begin_exchanges(self, bucket: GossipBucket, reference: Tensor | None = None, groups: Any = None) -> None:
@@ -154,8 +141,9 @@ class StreamEngine(GossipEngine):
             raise UserError("an optimizer that shares its second moment cannot stream fragments; use Adam or AdamW.")
         pacer, options = stream_of(bucket).pacer if bucket.stream else None, self.options
         if not pacer and options.is_auto and self.workers.models > 1:
-            choices = options.compression, self.needs_outer_step, self._may_be_sparse(bucket.is_adaptive)
-            pacer = Pacer(self.workers, bucket, self.speed_advisor, self.load, *choices)
+            pacer = Pacer(
+                self.workers, bucket, self.speed_advisor, self.load, options.compression, self.needs_outer_step
+            )
             pacer.label = "" if bucket in self.buckets[:1] else f" of {bucket.names[0]} and others"
         bucket.stream = Stream(Format.needed_by(self.module, bucket.params), pacer, options.compression == "sparse")
         bucket.pending, bucket.memory = None, {}
@@ -349,10 +337,10 @@ class StreamEngine(GossipEngine):
             stream.in_flight = [fragment._replace(due=0) for fragment in stream.in_flight]
 
 
-def _load_kernels(compression: str, may_be_sparse: bool) -> None:
+def _load_kernels(compression: str) -> None:
     if compression != "sparse":
         load_kernels(compression)
-    if compression == "sparse" or may_be_sparse:
+    else:
         from rscd_nb.distributed.streaming.sparse_kernels import load_sparse_kernels
 
         load_sparse_kernels()
