@@ -198,6 +198,7 @@ website:
           - algorithms/gossip.ipynb
           - algorithms/diloco.ipynb
           - algorithms/registry.ipynb
+          - algorithms/warm_up.ipynb
           - algorithms/reference.ipynb
           - algorithms/simulate.ipynb
       - section: Training

@@ -17,6 +17,7 @@ from loguru import logger
 from torch import Tensor, nn
 
 from ..algorithms.strategy import Parallel, fix_batchnorm
+from ..algorithms.warm_up import warm_up
 from ..core import UserError
 from ..data.pipeline import partition
 from ..distributed.comm.process_group import raise_on_all_ranks
@@ -116,6 +117,8 @@ class Trainer:
         self.loaders = _attach_data(run, parallel, self.state)
         for loader in self.loaders:
             run.on_error.callback(loader.close)
+        if not (self.cfg.simulate or self.is_done()):  # simulated workers are not timed
+            warm_up(self.cfg, len(run.plan.data.classes), self.loaders.train.batch_size, run.world.device)
         self.state.hardware.start(run.world)
         self.checkpointer = Checkpointer(run.folder, parallel, self.state)
         if self.state.is_new and parallel.steps:  # a machine that joined would have nothing if the others were lost

@@ -133,7 +133,7 @@ class StreamEngine(GossipEngine):
     def loading_kernels(self) -> Generator[None]:
         with ThreadPoolExecutor(1) as background:
             if self.workers.device.type == "cpu" and self.workers.link:
-                background.submit(_load_kernels, self.options.compression)
+                background.submit(load_stream_kernels, self.options.compression)
             yield
 
     def begin_exchanges(self, bucket: GossipBucket, reference: Tensor | None = None, groups: Any = None) -> None:
@@ -337,7 +337,8 @@ class StreamEngine(GossipEngine):
             stream.in_flight = [fragment._replace(due=0) for fragment in stream.in_flight]
 
 
-def _load_kernels(compression: str) -> None:
+def load_stream_kernels(compression: str) -> None:
+    "Load the compiled CPU kernels of a compression."
     if compression != "sparse":
         load_kernels(compression)
     else:
