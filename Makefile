@@ -62,4 +62,4 @@ bench: .venv/installed  ## images per second of each data loader
 	$(RSCD) bench loader data/synthetic
 
 clean:  ## remove everything that the targets created, except your runs
-	rm -rf .venv .venv-least .venv-newest data/synthetic data/patches data/quickstart data/tutorial data/tutorial_shapes data/tutorial_shapes.png data/tutorial_shapes.toml _docs _proc .pytest_cache
+	rm -rf .venv .venv-least .venv-newest data/synthetic data/patches data/quickstart data/tutorial data/tutorial_days data/tutorial_shapes data/tutorial_shapes.png data/tutorial_shapes.toml _docs _proc .pytest_cache

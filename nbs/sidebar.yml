@@ -25,6 +25,7 @@ website:
           - tutorials/language_model.ipynb
           - tutorials/fine_tune_gpt2.ipynb
           - tutorials/write_a_topology.ipynb
+          - tutorials/your_own_experiment.ipynb
           - tutorials/write_an_algorithm.ipynb
       - section: Core
         contents:
@@ -36,6 +37,8 @@ website:
           - base/console.ipynb
           - 01_config.ipynb
           - base/cells.ipynb
+          - base/parts.ipynb
+          - base/wandb_sweep.ipynb
           - 02_methods.ipynb
           - base/signals.ipynb
           - base/records.ipynb
@@ -85,6 +88,7 @@ website:
           - models/21_optim.ipynb
           - models/global_adam.ipynb
           - models/22_loss.ipynb
+          - models/custom.ipynb
           - models/weights.ipynb
       - section: Distributed training
         contents:
@@ -209,6 +213,7 @@ website:
           - training/same_run.ipynb
           - training/run.ipynb
           - training/trainer.ipynb
+          - training/held_out.ipynb
           - training/loaders.ipynb
           - training/progress.ipynb
           - training/data_wait.ipynb
@@ -246,6 +251,7 @@ website:
           - jobs/parameters.ipynb
           - jobs/run_names.ipynb
           - jobs/gpu_runs.ipynb
+          - jobs/scoring.ipynb
           - jobs/53_netlab.ipynb
           - jobs/54_slurmlab.ipynb
           - jobs/55_sweep.ipynb
@@ -300,6 +306,7 @@ website:
           - reporting/run_set.ipynb
           - reporting/datasets.ipynb
           - reporting/training_setup.ipynb
+          - reporting/custom_parts.ipynb
           - reporting/update_rules.ipynb
           - reporting/summary.ipynb
           - reporting/answer.ipynb

@@ -169,14 +169,21 @@ def split_command(
     split_photographs(path, val, seed, out, move, dry_run, print, labels, encoding, names(columns), names(classes))
 
 # %% ../nbs/80_cli.ipynb #9e6eedc6
-@app.command()
+class _WithKeysAsOptions(typer.core.TyperCommand):
+    def parse_args(self, context, words: list[str]) -> list[str]:
+        from rscd_nb.wandb_sweep import as_set_options
+
+        return super().parse_args(context, as_set_options(words))
+
+
+@app.command(cls=_WithKeysAsOptions)
 def train(
     context: typer.Context,  # typer's: tells which options were given
     data: Annotated[Path, typer.Option(parser=expand, help="Data configuration (TOML).")] = Path("config/data/synthetic.toml"),
     train: Annotated[Path, typer.Option(parser=expand, help="Training configuration (TOML).")] = Path("config/train/quick_decent.toml"),
     nproc: Annotated[int, typer.Option(help="Workers per machine.", min=1)] = 4,
     simulate: Annotated[Optional[str], typer.Option(metavar="N", help="Simulate N workers in one process, to measure accuracy. 4x4: gossip between 4 machines of 4 workers.")] = None,
-    set: Annotated[Optional[list[str]], typer.Option(metavar="KEY=VALUE", help="Override a key, e.g. train.lr=1e-3; repeatable.")] = None,
+    set: Annotated[Optional[list[str]], typer.Option(metavar="KEY=VALUE", help="Override a key, e.g. train.lr=1e-3; repeatable. --train.lr=1e-3 does the same.")] = None,
     runs: Annotated[Path, typer.Option(parser=expand, help="Folder of runs.")] = Path("runs"),
     restarts: Annotated[int, typer.Option(help="Maximum restarts from the latest checkpoint after a worker dies (Slurm: RSCD_RESTARTS).", min=0)] = 3,
     network: Annotated[Optional[str], typer.Option(metavar="SPEED", help="Emulate a link, e.g. 100mbit or 1gbit+20ms (needs Linux, iproute2, and root or user namespaces).")] = None,
@@ -206,6 +213,7 @@ def train(
         from rscd_nb.launcher.cluster import Cluster, mention_other_nodes
         from rscd_nb.jobs.launch import config_of_job, getting_on, launch
         from rscd_nb.jobs.sweep import load_sweep
+        from rscd_nb.wandb_sweep import swept_overrides
 
         if machines:
             from rscd_nb.jobs.machines import settings_for_machines
@@ -213,7 +221,8 @@ def train(
     unused = ("data", "train") if sweep else ("cell",)
     if given := [name for name in unused if context.get_parameter_source(name).name == "COMMANDLINE"]:
         raise UserError(f"--{given[0]} does not go with --sweep, whose file names the data and training configurations; omit one." if sweep else "--cell chooses among the runs of a sweep; give its file with --sweep.")
-    overrides = (*(set or ()), *(simulation_overrides(simulate) if simulate else []))
+    swept, began = swept_overrides(), time.time()
+    overrides = (*(set or ()), *(simulation_overrides(simulate) if simulate else []), *swept)
     load = lambda *more: load_sweep(sweep, overrides + more).config(cell) if sweep else load_config(data, train, overrides + more)
     cluster = Cluster.from_slurm() if slurm else None
     try:
@@ -260,6 +269,10 @@ def train(
     else:
         run_dir = together(start, machines, meet, lambda: spec_of_training(cfg, machines, nproc, runs), partial(check_training_together, cfg), restarts, cfg.train.timeout)
     if cluster is None or cluster.node == 0:
+        if swept:
+            from rscd_nb.training.track import replay_to_wandb
+
+            replay_to_wandb(cfg, run_dir, began)
         print(f"record, notebooks, logs and model are in {run_dir}")
 
 # %% ../nbs/80_cli.ipynb #e422a1b4

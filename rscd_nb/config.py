@@ -10,6 +10,7 @@ __all__ = ['NONE', 'OWN', 'LATER', 'SHARED', 'LARGEST', 'DataConfig', 'TrainConf
 import codecs
 import hashlib
 import json
+import math
 import os
 import re
 import tomllib
@@ -46,15 +47,84 @@ class _Frozen(BaseModel):
             raise ValueError("a number is needed, or none" if type(None) in kinds else "a number is needed")
         return value
 
+    def __hash__(self) -> int:
+        return hash(tuple(value for value in vars(self).values() if not isinstance(value, dict)))
+
+# %% ../nbs/01_config.ipynb #27d527aa
+OWN = ("model", "strategy", "topology", "wire", "loss", "optimizer")  # fields of TrainConfig that may name FILE.py:NAME
+
+# %% ../nbs/01_config.ipynb #05eb5e96
+PARTS = {"partition": "data.partition"} | {field: f"train.{field}" for field in OWN}  # the full key of each
+_BUILT_IN = {"partition": ("iid", "dirichlet", "classes"), "loss": ("cross-entropy",), "optimizer": ("adam", "adamw", "sgd", "accum-adam", "accum-adamw")}
+
+
+def as_text(field: str, value: Any) -> Any:
+    "FILE.py:NAME for a function, a class or package.module:NAME in a field that may name one; any other value as it is."
+    if field in PARTS and isinstance(value, str):
+        return as_file(value)
+    if field not in PARTS or not callable(value):
+        return value
+    from rscd_nb.cells import save_definition
+
+    return save_definition(PARTS[field], value)
+
+# %% ../nbs/01_config.ipynb #9b3cf67b
+def _hyperparameter(name: str, value: Any) -> Any:  # raises ValueError
+    "A value as TOML and JSON can store it, with tuples for lists."
+    value = value.tolist() if hasattr(value, "tolist") else value
+    if isinstance(value, (list, tuple)):
+        return tuple(_hyperparameter(name, item) for item in value)
+    if isinstance(value, str) and re.fullmatch(r"[+-]?(\d+(\.\d*)?e[+-]?|\.)\d+", value):  # YAML's 1e-3 and TOML's .5 are strings
+        value = float(value)
+    if isinstance(value, str):
+        return {"True": True, "False": False}.get(value, value)
+    if isinstance(value, int) or isinstance(value, float) and math.isfinite(value):
+        return value
+    raise ValueError(f"{name} must be a finite number, a string, true, false or a list of these")
+
+
+class _Half(_Frozen):
+    @field_validator("*", mode="before")
+    @classmethod
+    def _from_cell(cls, value: object, info: ValidationInfo) -> object:
+        return as_text(info.field_name, value)
+
+    @field_validator("partition", "loss", "optimizer", check_fields=False)
+    @classmethod
+    def _built_in_or_own(cls, value: str, info: ValidationInfo) -> str:
+        if value not in (known := _BUILT_IN[info.field_name]) and not is_own(value):
+            raise ValueError(f"choose {', '.join(map(repr, known))}, FILE.py:NAME or package.module:NAME")
+        return value
+
+    @field_validator("params", mode="before", check_fields=False)
+    @classmethod
+    def _table(cls, value: Any) -> dict[str, Any]:
+        table = dict(value) if isinstance(value, tuple) else value  # as in `Run.rule`
+        if not isinstance(table, Mapping) or not all(isinstance(name, str) and name.isidentifier() for name in table):
+            raise ValueError("a table of argument names and values is needed, such as params.gamma = 0.2")
+        return {name: _hyperparameter(name, table[name]) for name in sorted(table)}
+
+    def model_copy(self, *, update: Mapping[str, Any] | None = None, deep: bool = False) -> Self:
+        "A copy with other values, which may be functions and classes too."
+        values = {key: self._table(value) if key == "params" else as_text(key, value) for key, value in (update or {}).items()}
+        return super().model_copy(update=values, deep=deep)
+
+    @property
+    def own_parts(self) -> dict[str, str]:
+        "The fields that name a user's code, with their values."
+        return {field: name for field in PARTS if is_own(name := getattr(self, field, ""))}
+
 # %% ../nbs/01_config.ipynb #846a3467
-class DataConfig(_Frozen):
+class DataConfig(_Half):
     "Which images, and how they are split over the workers."
     root: Path = Field(Path("data/synthetic"), description="Folder with train/ and val/, or RSCD as distributed.")
     preload: Path | None = Field(None, description="Node-local folder, such as $TMPDIR (expanded per node), to copy the images or root's train.zip and val.zip to. Unset: read in place.")
-    partition: Literal["iid", "dirichlet", "classes"] = Field("iid", description="How training images are split over workers.")
+    partition: str = Field("iid", description="How training images are split over workers: iid, dirichlet, classes, or FILE.py:FUNCTION.")
+    params: dict = Field({}, description="Hyperparameters of a custom partition.")
     alpha: float = Field(1.0, gt=0, allow_inf_nan=True, description="Dirichlet concentration: inf is IID, 0.1 is strong label skew.")
     classes_per_worker: int = Field(2, ge=1, description="For partition=classes.")
     partition_seed: int = Field(0, ge=0, lt=2**32, description="Seed of the partition, independent of train.seed.")
+    test: bool = Field(False, description="Score the final model on the test split, also that of a finished run.")
     loader: Literal["auto", "dali", "torchvision"] = Field("auto", description="auto uses DALI if installed.")
     on_bad_image: Literal["stop", "skip"] = Field("stop", description="An unusable image is reported, and stops the run or is skipped (in training, replaced).")
     decode_threads: int = Field(1, ge=1, description="Decoding threads (DALI) or processes (torchvision) per worker.")
@@ -94,19 +164,22 @@ class DataConfig(_Frozen):
     @property
     def split(self) -> str:
         "The partition in words, as reports print it."
+        if is_own(self.partition):
+            values = ", ".join(f"{name}={value}" for name, value in self.params.items())
+            return self.partition.rpartition(":")[2] + f"({values})" * bool(values)
         if self.partition == "dirichlet" and self.alpha == float("inf"):
             return "IID"
         return {"iid": "IID", "dirichlet": f"Dirichlet({self.alpha:g})", "classes": f"{self.classes_per_worker} class{'es' * (self.classes_per_worker > 1)} per worker"}[self.partition]
 
 # %% ../nbs/01_config.ipynb #1c3f8953
-OWN = ("model", "strategy", "topology", "wire")  # fields of TrainConfig that may name FILE.py:NAME
-LATER = {"padding": 0, "simulate": 0, "width": 32, "depth": 1, "norm": "batch", "second_moment": "local", "scale_lr": "none", "outer_lr": 0.7, "outer_momentum": 0.9, "fragments": 1, "overlap": 0, "order": "awc", "rounds_per_step": 1, "full_sync_steps": 0, "logit_adjustment": 0.0, "fix_bn": None, "first_moment": "local", "weights": None, "between": "workers", "save_minutes": 0, "shares": "speed", "correct_noise": False, "reshuffle": False}  # newer fields, with the value that older runs had: those keep their names
+LATER = {"padding": 0, "simulate": 0, "width": 32, "depth": 1, "norm": "batch", "second_moment": "local", "scale_lr": "none", "outer_lr": 0.7, "outer_momentum": 0.9, "fragments": 1, "overlap": 0, "order": "awc", "rounds_per_step": 1, "full_sync_steps": 0, "logit_adjustment": 0.0, "fix_bn": None, "first_moment": "local", "weights": None, "between": "workers", "save_minutes": 0, "shares": "speed", "correct_noise": False, "reshuffle": False, "loss": "cross-entropy", "params": {}}  # newer fields, with the value that older runs had: those keep their names
 SHARED = ("shared", "sketched")  # values of `second_moment` that workers average
 
 
-class TrainConfig(_Frozen):
+class TrainConfig(_Half):
     "Model, strategy, optimizer, schedule, logging."
     name: str = Field("run", max_length=60, pattern=r"^[\w.-]+$", description="Name in tables; defaults to the file name.")
+    params: dict = Field({}, description="Hyperparameters of custom parts.")
     # model and images
     model: str = Field("resnet18", description="narrow_resnet; resnet8, resnet9, resnet20, resnet32 or resnet56 for 32-pixel images; a single-output torchvision classifier (resnet50, vit_b_16, ...); or FILE.py:FUNCTION.")
     weights: str | None = Field(None, description="Pretrained weights: a Hugging Face model with torchvision's layer names (timm/resnet50.a1_in1k), a .safetensors or .pt file, or a run folder. Unset: from scratch.")
@@ -138,7 +211,7 @@ class TrainConfig(_Frozen):
     workers_per_node: int | None = Field(None, ge=1, description="Overrides torchrun's value, to try multi-node topologies on one machine.")
     simulate: int = Field(0, ge=0, description="Workers to simulate in one process; 0 uses real workers.")
     # optimizer and schedule
-    optimizer: Literal["adam", "adamw", "sgd", "accum-adam", "accum-adamw"] = Field("adamw", description="accum-adam and accum-adamw are decent-dp's.")
+    optimizer: str = Field("adamw", description="adam, adamw, sgd; decent-dp's accum-adam and accum-adamw; or FILE.py:NAME.")
     first_moment: Literal["local", "mixed"] = Field("local", description="gossip with order=atc and second_moment shared or sketched: mixed (for label skew) adds the weight change from mixing to the local gradients' mean, and caps each parameter's update RMS at lr.")
     second_moment: Literal["local", "global", "shared", "sketched"] = Field("local", description="adam and adamw with local steps. local: of the worker's gradients. global: estimated for the mean gradient. shared (gossip, allreduce; for label skew): row and column factors averaged with peers. sketched (gossip whose rounds average all workers): of the peers' mean gradient, from sketches; caps each parameter's update RMS at 2 lr.")
     correct_noise: bool = Field(False, description="gossip: rescale the gradient norm for Adam and clip_norm to match All-Reduce, so its hyperparameters apply. GossipDataParallel's default.")
@@ -154,7 +227,8 @@ class TrainConfig(_Frozen):
     warmup_epochs: float = Field(1.0, ge=0, description="Length of the linear warm-up.")
     warmup_factor: float = Field(0.01, gt=0, le=1, description="Initial fraction of lr.")
     min_lr: float = Field(1e-5, ge=0, description="End of the cosine schedule.")
-    label_smoothing: float = Field(0.1, ge=0, lt=1, description="For the training loss only.")
+    loss: str = Field("cross-entropy", description="Training loss: cross-entropy, or FILE.py:FUNCTION.")
+    label_smoothing: float = Field(0.1, ge=0, lt=1, description="For the built-in training loss only.")
     logit_adjustment: float = Field(0.0, ge=0, description="For label skew: correct the training loss for a worker's class frequencies; 0 is off, 1 is full.")
     fix_bn: int | None = Field(None, ge=1, description="For label skew: freeze the averaged model's BatchNorm statistics after this many epochs (FixBN).")
     # numerics
@@ -182,15 +256,6 @@ class TrainConfig(_Frozen):
         if isinstance(values, dict) and "every" in values and "sync_every" not in values:
             values = {("sync_every" if name == "every" else name): value for name, value in values.items()}
         return values
-
-    @field_validator(*OWN, mode="before")
-    @classmethod
-    def _from_cell(cls, value: object, info: ValidationInfo) -> object:
-        return as_text(info.field_name, value)
-
-    def model_copy(self, *, update: Mapping[str, Any] | None = None, deep: bool = False) -> Self:
-        "A copy with other values, which may be functions and classes too."
-        return super().model_copy(update={key: as_text(key, value) for key, value in (update or {}).items()}, deep=deep)
 
     @model_validator(mode="before")
     @classmethod
@@ -255,22 +320,13 @@ class TrainConfig(_Frozen):
             raise ValueError(f"second_moment {self.second_moment} is for adam and adamw, not for {self.optimizer}; set second_moment=local, or another optimizer")
         if self.correct_noise and self.strategy in ("allreduce", "decent-dp", "diloco"):
             raise ValueError(f"correct_noise is for gossip, not for {self.strategy}; leave it out")
-        if self.correct_noise and (self.second_moment != "local" or self.optimizer.startswith("accum")):
+        if self.correct_noise and (self.second_moment != "local" or self.optimizer in ("accum-adam", "accum-adamw")):
             raise ValueError("correct_noise is for sgd, adam and adamw with second_moment=local; leave it out, or choose one of these")
+        if self.logit_adjustment and is_own(self.loss):
+            raise ValueError("logit_adjustment is for the built-in loss; leave it out, and adjust the logits in your own")
         if self.first_moment == "mixed" and self.second_moment not in SHARED:
             raise ValueError(f"first_moment mixed is for second_moment shared and sketched, not for {self.second_moment}; set first_moment=local, or another second_moment")
         return self
-
-# %% ../nbs/01_config.ipynb #ac8a2216
-def as_text(field: str, value: Any) -> Any:
-    "FILE.py:NAME for a function, a class or package.module:NAME in a field that may name one; any other value as it is."
-    if field in OWN and isinstance(value, str):
-        return as_file(value)
-    if field not in OWN or not callable(value):
-        return value
-    from rscd_nb.cells import save_definition
-
-    return save_definition(f"train.{field}", value)
 
 # %% ../nbs/01_config.ipynb #a51ced01
 def last_name(
@@ -295,20 +351,26 @@ class Config(_Frozen):
     train: TrainConfig = TrainConfig()
 
     @property
+    def own_parts(self) -> dict[str, str]:
+        "The fields of both halves that name a user's code, with their values."
+        return self.data.own_parts | self.train.own_parts
+
+    @property
     def public(self) -> dict:
         "All values, without paths of this machine: of data.root, train.weights and FILE.py:NAME the last name, and no data.preload."
         values = self.model_dump(mode="json")
-        values["data"] |= {"root": self.data.name, "preload": None}
+        values["data"] |= {"root": self.data.name, "preload": None, "partition": last_name(self.data.partition)}
         values["train"] |= {field: last_name(name) for field in (*OWN, "weights") if (name := getattr(self.train, field))}
         return values
 
     @property
     def hash(self) -> str:
-        "Twelve hex digits that change when any field does, but for data.preload and what a run may change as it goes on; of data.root, train.weights and FILE.py:NAME only the last name counts, so they are the same on every machine."
+        "Twelve hex digits that change when any field does, but for data.preload, data.test and what a run may change as it goes on; of data.root, train.weights and FILE.py:NAME only the last name counts, so they are the same on every machine."
         values = self.public
         values["train"] |= {field: TrainConfig.model_fields[field].default for field in ("timeout", "keep_checkpoints")} | {"save_minutes": LATER["save_minutes"]}
         values["data"]["on_bad_image"] = DataConfig.model_fields["on_bad_image"].default
         values["train"] = {name: value for name, value in values["train"].items() if LATER.get(name, ...) != value}
+        values["data"] = {name: value for name, value in values["data"].items() if name != "test" and value != {}}
         canonical = json.dumps(values, sort_keys=True)
         return hashlib.sha256(canonical.encode()).hexdigest()[:12]
 
@@ -432,6 +494,10 @@ def _apply(values: dict, override: str) -> None:
     except (ValueError, RecursionError):
         value = text.strip()
     _refuse_escapes(value, override)
+    if field.startswith("params."):
+        if isinstance(table := values[half].get("params", {}), dict):  # anything else is refused later
+            values[half]["params"] = table | {field.removeprefix("params."): value}
+        return
     plain_text = field in known and known[field].annotation in (str, Path)
     values[half][field] = text.strip() if plain_text and not isinstance(value, str) else value
 
@@ -480,7 +546,7 @@ def in_full(
 ) -> dict[str, str]:  # by key
     "The paths among the values, in full where they lie beside the file."
     found = {}
-    for key in ("root", "weights", *OWN):
+    for key in ("root", "weights", *PARTS):
         value = values.get(key)
         if not isinstance(value, str) or not value or "$" in value:  # a variable may be set on another node alone
             continue
@@ -533,7 +599,7 @@ def load_config(
     except ValidationError as e:
         error = e.errors()[0]
         key = ".".join(map(str, error["loc"][:2]))
-        by_hand = key in (override.partition("=")[0].strip() for override in overrides)
+        by_hand = key in (".".join(override.partition("=")[0].strip().split(".")[:2]) for override in overrides)
         file = None if by_hand else {"data": data, "train": train}.get(key.partition(".")[0])
         raise UserError((f"{file}: " if file else "") + _sentence(error)) from None
 

@@ -8,6 +8,7 @@ __all__ = ['Bucket', 'Gossip']
 # %% ../../nbs/algorithms/gossip.ipynb #ac1da7c0
 from collections.abc import Sequence
 from functools import partial
+from typing import Any
 from weakref import proxy
 
 import torch
@@ -22,7 +23,7 @@ from ..core import UserError, is_own
 from ..distributed.comm.collectives import GradientMean, average_
 from ..distributed.comm.process_group import World, workers_may_change
 from ..distributed.comm.transport import Exchange, MemoryExchange, count_machines
-from ..distributed.compression import find_wire
+from ..distributed.compression import Wire, find_wire
 from ..distributed.engine import GossipEngine
 from ..distributed.methods import ring_factor
 from ..distributed.replica.bucket import GossipBucket, SharedMoment, check_compression
@@ -34,6 +35,12 @@ from ..distributed.topology import Topology, make_topology
 from ..distributed.wrapper.buffer_broadcast import restoring_buffers
 from ..models.model import empty_batch
 from ..models.optim import SharedAdam
+from ..parts import load_part, with_params
+
+# %% ../../nbs/algorithms/gossip.ipynb #ee616da0
+def wire_of(cfg: TrainConfig) -> type[Wire]:
+    "The configured compression, with its values of `train.params`."
+    return with_params(cfg, "wire", find_wire(cfg.wire))
 
 # %% ../../nbs/algorithms/gossip.ipynb #849e87f0
 class Bucket(GossipBucket):
@@ -47,7 +54,7 @@ class Bucket(GossipBucket):
         phase: int,  # sent at steps t with t % sync_every == phase
         channel: int,  # transport channel; a shared second moment uses the next one
     ):
-        kind, cfg = find_wire(parallel.cfg.wire), parallel.cfg
+        kind, cfg = wire_of(parallel.cfg), parallel.cfg
         super().__init__(named, parallel.world.device, lambda pieces: kind(pieces, cfg), groups, phase, channel)
         self.optimizer = parallel.new_optimizer(named)
         self.scheduler = parallel.new_scheduler(self.optimizer)
@@ -175,7 +182,11 @@ class Gossip(Parallel):
     @classmethod
     def topology_of(cls, cfg: TrainConfig, world_size: int, workers_per_node: int) -> Topology:
         "The configured topology. If machines gossip, `world_size` counts machines and `workers_per_node` is 1."
-        return make_topology(cfg.topology, world_size, workers_per_node)
+        topology: Any = cfg.topology
+        if cfg.params and is_own(cfg.topology):
+            topology = partial(load_part(cfg, "topology"))
+            vars(topology)["__name__"] = cfg.topology
+        return make_topology(topology, world_size, workers_per_node)
 
     @classmethod
     def usable_topology(cls, cfg: TrainConfig, world_size: int, workers_per_node: int) -> Topology:
@@ -200,7 +211,7 @@ class Gossip(Parallel):
         if cfg.between == "machines":
             world_size, workers_per_node = count_machines(cfg, world_size) or 0, 1  # 0: not known yet
         if world_size:
-            check_compression(cfg.wire, find_wire(cfg.wire), cls.usable_topology(cfg, world_size, workers_per_node))
+            check_compression(cfg.wire, wire_of(cfg), cls.usable_topology(cfg, world_size, workers_per_node))
         if cfg.rounds_per_step > 1 and cls is not Gossip and "rounds_per_step" not in cls.supported_options:
             raise UserError(
                 f"train.rounds_per_step {cfg.rounds_per_step}: {cls.__name__} does not declare support for several "

@@ -16,9 +16,10 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 from torch.optim import Optimizer
 
+from .gossip import wire_of
 from ..config import SHARED, TrainConfig
 from ..distributed.comm.gradient_ranges import GradientRanges
-from ..distributed.compression import find_wire, group_seed, in_memory_order, lay_out
+from ..distributed.compression import group_seed, in_memory_order, lay_out
 from ..distributed.topology import Topology
 from ..models.optim import SharedAdam
 from ..models.resnet50 import make_optimizer, make_scheduler, no_decay
@@ -108,7 +109,7 @@ class Messages:
         self.params = [list(w.parameters()) for w in workers]
         self.optimizers, self.images = cast(Sequence[SharedAdam], optimizers), images or [1] * len(workers)
         self.names = [name for name, _ in workers[0].named_parameters()]
-        self.wires = [find_wire(cfg.wire)(lay_out([p])[0], cfg) for p in self.params[0]]
+        self.wires = [wire_of(cfg)(lay_out([p])[0], cfg) for p in self.params[0]]
         self.flat = [[torch.zeros(lay_out([p])[1], device=p.device) for p in params] for params in self.params]
         self.start = [self._flat(0, k).clone() for k in range(len(self.wires))]
         self.wire_states: dict = {}
@@ -181,7 +182,7 @@ class RoundedAverage:
     def _round(self, sender: int, k: int, like: Tensor, values: Tensor) -> Tensor:
         "What the message of a tensor's values carries, in whole blocks."
         pieces, size = lay_out([like])
-        wire = find_wire(self.cfg.wire)(pieces, self.cfg)
+        wire = wire_of(self.cfg)(pieces, self.cfg)
         error = wire.error_feedback * self.errors.get((sender, k), torch.zeros(size, device=like.device))
         error[: len(values)] += values
         wire.add(sent := torch.zeros_like(error), wire.encode(error, [torch.zeros_like(error)], 0), 1.0)

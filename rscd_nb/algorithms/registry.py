@@ -20,6 +20,7 @@ from ..distributed.comm.transport import count_machines, count_workers, whereabo
 from ..distributed.compression import find_wire
 from ..distributed.replica.options import rounds_for
 from ..distributed.topology import TOPOLOGIES
+from ..parts import with_params
 
 STRATEGIES: dict[str, type[Parallel]] = {
     "allreduce": AllReduce,
@@ -39,6 +40,11 @@ def find_strategy(name: str) -> type[Parallel]:
         )
     return strategy
 
+# %% ../../nbs/algorithms/registry.ipynb #c5eb21f1
+def strategy_of(cfg: TrainConfig) -> type[Parallel]:
+    "The configured strategy, with its values of `train.params`."
+    return with_params(cfg, "strategy", find_strategy(cfg.strategy))
+
 # %% ../../nbs/algorithms/registry.ipynb #eab97b2f
 def resolve_rounds(
     cfg: TrainConfig, world_size: int, workers_per_node: int, machines: int | None = None
@@ -46,7 +52,7 @@ def resolve_rounds(
     "Replace `rounds_per_step='auto'` by a number. Strategies without rounds keep it, and reject it in `check`."
     if cfg.rounds_per_step != "auto":
         return cfg
-    strategy = find_strategy(cfg.strategy)
+    strategy = strategy_of(cfg)
     if not issubclass(strategy, Gossip) or strategy.supported_options.get("rounds_per_step") == (1,):
         return cfg
     if cfg.order != "atc":
@@ -61,12 +67,12 @@ def check_strategy(cfg: TrainConfig, world_size: int, workers_per_node: int) -> 
     "Raise `UserError` if the strategy, compression, topology and number of workers are incompatible."
     find_wire(cfg.wire)
     find("train.topology", cfg.topology, TOPOLOGIES)
-    find_strategy(cfg.strategy).check(resolve_rounds(cfg, world_size, workers_per_node), world_size, workers_per_node)
+    strategy_of(cfg).check(resolve_rounds(cfg, world_size, workers_per_node), world_size, workers_per_node)
 
 # %% ../../nbs/algorithms/registry.ipynb #acca8d8b
 def make_parallel(model: nn.Module, cfg: TrainConfig, steps_per_epoch: int, world: World) -> Parallel:
     "Wrap a model in the configured strategy, or in All-Reduce if there are fewer than its `min_workers`."
-    strategy = find_strategy(cfg.strategy)
+    strategy = strategy_of(cfg)
     if world.size < strategy.min_workers:
         return AllReduce(model, cfg, steps_per_epoch, world)
     counts = cfg.rounds_per_step == "auto" and cfg.between == "machines" and not cfg.workers_per_node

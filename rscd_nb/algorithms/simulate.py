@@ -18,8 +18,8 @@ from torch import Tensor, nn
 
 from .allreduce import ROUNDED, AllReduce, allreduce_bytes
 from .decentdp import DecentDP, messages_a_step
-from .gossip import Bucket, Gossip
-from .registry import find_strategy, make_parallel, resolve_rounds
+from .gossip import Bucket, Gossip, wire_of
+from .registry import make_parallel, resolve_rounds, strategy_of
 from .strategy import Parallel, copy_of
 from ..config import TrainConfig
 from ..core import UserError
@@ -27,7 +27,7 @@ from ..distributed.comm.devices import is_gpu
 from ..distributed.comm.hierarchical import SimulatedHierarchy
 from ..distributed.comm.process_group import World
 from ..distributed.comm.transport import equal_machines
-from ..distributed.compression import find_wire, lay_out
+from ..distributed.compression import lay_out
 from ..distributed.wrapper.buffer_broadcast import copy_buffers, drifting_buffers, overwrite, running_statistics
 from ..distributed.wrapper.buffers import running_norms
 from ..models.loss import Criterion
@@ -276,7 +276,7 @@ class SimulatedGossip(Simulated):
     "Simulated workers that gossip through an in-memory transport."
 
     def _new_replicas(self) -> list[Parallel]:
-        strategy = find_strategy(self.cfg.strategy)
+        strategy = strategy_of(self.cfg)
         return self._copies(_DecentRounds if strategy is DecentDP else strategy, self.cfg, self.workers)
 
     def _defers_updates(self) -> bool:
@@ -311,7 +311,7 @@ class SimulatedMachines(SimulatedGossip):
         self._summed = cast(int, self.cfg.workers_per_node)
         as_one = {"between": "workers", "workers_per_node": 1, "accumulate": self.cfg.accumulate * self._summed}
         cfg = self.cfg.model_copy(update=as_one)
-        return self._copies(find_strategy(cfg.strategy), cfg, self.workers // self._summed)
+        return self._copies(strategy_of(cfg), cfg, self.workers // self._summed)
 
 # %% ../../nbs/algorithms/simulate.ipynb #90dad997
 class Alone(Parallel):
@@ -429,7 +429,7 @@ class SimulatedAllReduce(Simulated):
 # %% ../../nbs/algorithms/simulate.ipynb #1135b90f
 def simulation(cfg: TrainConfig) -> type[Simulated]:
     "The class that simulates the configured strategy. Raises `UserError` if there is none."
-    strategy = find_strategy(cfg.strategy)
+    strategy = strategy_of(cfg)
     if strategy is AllReduce or cfg.simulate < strategy.min_workers:
         return SimulatedLocalSGD if cfg.sync_every > 1 else SimulatedAllReduce
     if cfg.between == "machines":
@@ -457,7 +457,7 @@ MOMENTS = {"sgd": 1, "adam": 2, "adamw": 2, "accum-adam": 3, "accum-adamw": 3}
 def memory_needed(model: nn.Module, cfg: TrainConfig) -> int:
     "Bytes for the simulated workers' weights, moments, messages and compression state, without activations."
     pieces, size = lay_out([p for p in model.parameters() if p.requires_grad])
-    weights, moments, n = 4 * size, 4 * size * MOMENTS[cfg.optimizer], cfg.simulate
+    weights, moments, n = 4 * size, 4 * size * MOMENTS.get(cfg.optimizer, 2), cfg.simulate
     kind = simulation(cfg)
     if kind is SimulatedAllReduce:
         machines = n // (cfg.workers_per_node or n) if cfg.between == "machines" else n
@@ -468,9 +468,9 @@ def memory_needed(model: nn.Module, cfg: TrainConfig) -> int:
     per_node = cfg.workers_per_node or n
     if kind is SimulatedMachines:
         n, per_node = n // per_node, 1
-    strategy = find_strategy(cfg.strategy)
+    strategy = strategy_of(cfg)
     engine = strategy if issubclass(strategy, Gossip) else Gossip  # which simulates decent-dp, too
-    wire, zeros = find_wire(cfg.wire)(pieces, cfg), torch.zeros(size)
+    wire, zeros = wire_of(cfg)(pieces, cfg), torch.zeros(size)
     message = wire.encode(zeros, wire.initial_state(zeros, 2, 0), 0).nbytes
     groups = engine.groups_of(engine.topology_of(cfg, n, per_node), 0)
     kept = sum(t.nbytes for g in groups for t in wire.initial_state(zeros, len(g), 0))

@@ -8,14 +8,17 @@ __all__ = ['by_classes', 'shares', 'shortened', 'draw_partition', 'save_partitio
 # %% ../../nbs/data/partition.ipynb #e637b4de
 import io
 from collections.abc import Callable, Sequence
+from copy import deepcopy
 from functools import wraps
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from ..config import DataConfig
 from ..core import UserError, write_atomic
 from ..edits import edit_error, editable
+from ..parts import explained, load_part, part_error
 from ..released import moved_names
 
 if TYPE_CHECKING:
@@ -157,7 +160,7 @@ def save_partition(
     title: str,  # of the figure
 ) -> None:
     "Write down who has which image: `owner`, the worker of each training image in the order of names."
-    owner = np.empty(len(labels), dtype=np.int16)
+    owner = np.full(len(labels), -1, dtype=np.int16)  # a custom partition may leave images out
     for rank, shard in enumerate(shards):
         owner[shard] = rank
     for name, write in (
@@ -169,3 +172,25 @@ def save_partition(
     ):
         write(buffer := io.BytesIO())
         write_atomic(folder / name, buffer.getvalue())
+
+# %% ../../nbs/data/partition.ipynb #411d555c
+def custom_shards(
+    labels: np.ndarray, paths: Sequence[str], world_size: int, rng: np.random.Generator, cfg: DataConfig
+) -> list[np.ndarray]:  # sorted image indices for each rank; raises UserError
+    "Call the function that `cfg.partition` names, and check its result."
+    function = load_part(cfg, "partition")
+    remedy = "it must map (labels, paths, workers, rng) to a list of image indices for each worker"
+    with explained(cfg, "partition", remedy):
+        results = [function(labels.copy(), list(paths), world_size, deepcopy(rng)) for _ in range(2)]
+        shards, again = ([np.asarray(shard) for shard in result] for result in results)
+    if len(shards) != world_size:
+        raise part_error(cfg, "partition", f"returned {len(shards)} shards for {world_size} workers", remedy)
+    for rank, shard in enumerate(shards):
+        if not shard.size:
+            raise part_error(cfg, "partition", f"gave worker {rank} no image", "give each some, or use fewer workers")
+        if not are_indices(shard, len(labels)):
+            problem = f"gave worker {rank} something other than integers from 0 to {len(labels) - 1}"
+            raise part_error(cfg, "partition", problem, remedy)
+    if not all(np.array_equal(np.sort(a), np.sort(b)) for a, b in zip(shards, again)):
+        raise part_error(cfg, "partition", "returns other shards in each call", "draw random numbers only from rng")
+    return [np.sort(shard).astype(np.int64) for shard in shards]

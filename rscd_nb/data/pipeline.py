@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Any, Literal
 import numpy as np
 
 from ..config import DataConfig
-from ..core import UserError
+from ..core import UserError, is_own
 from .dataset import RoadData, data_set_of, list_images, log_listing, select_images
-from .partition import by_classes, class_members, editable_partition, in_parts, shards_of
+from .partition import by_classes, class_members, custom_shards, editable_partition, in_parts, shards_of
 from ..edits import editable
 
 if TYPE_CHECKING:  # listing a folder does not load torch
@@ -83,6 +83,7 @@ def partition(
     world_size: int,
     cfg: DataConfig,
     images: Sequence[int] | None = None,  # per-worker batch sizes, if they differ
+    paths: Sequence[str] = (),  # of the images, for a custom partition
 ) -> list[np.ndarray]:  # sorted image indices for each rank
     "Split the training images by the method in `cfg.partition`. Every rank computes the same shards."
     if world_size > len(labels):
@@ -91,6 +92,8 @@ def partition(
             f"use at most {len(labels)} workers or more images."
         )
     rng = np.random.default_rng([cfg.partition_seed, world_size])
+    if is_own(cfg.partition):
+        return custom_shards(labels, paths, world_size, rng, cfg)
     if cfg.partition == "dirichlet":
         return dirichlet(labels, world_size, rng, cfg.alpha, images)
     if cfg.partition == "classes":

@@ -7,7 +7,7 @@ __all__ = []
 
 # %% ../../nbs/jobs/gpu_runs.ipynb #17e69c5f
 import re
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from contextlib import ExitStack, contextmanager, suppress
 from glob import escape
 from itertools import chain, count
@@ -103,9 +103,10 @@ def claim_folder(
 def finished_for_request(
     first: Path,  # by `find_run`
     gpu_type: str,  # as Slurm names it; empty: any hardware
+    has_work_left: Callable[[Path], bool] = lambda folder: False,  # although it has a record
 ) -> bool:
     "True if a run has finished on a GPU of this type."
     number = re.search(r"[a-z]+\d+|\d{4}", gpu_type.lower())
     pattern = rf"\b{' ?'.join(number[0])}(?!\d)" if number else ""
-    models = [_finished_on(folder) for folder in _folders(first)]
+    models = [_finished_on(folder) for folder in _folders(first) if not has_work_left(folder)]
     return any(model == "" or re.search(pattern, model.lower()) for model in models if model is not None)

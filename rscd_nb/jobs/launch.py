@@ -27,9 +27,9 @@ from loguru import logger
 
 from ..launcher.agent import environment_with, error_in, how_it_ended, run_agent, signal_handlers, threads_each
 from ..launcher.cluster import Cluster
-from ..config import OWN, Config, read_config, save_config
+from ..config import Config, read_config, save_config
 from ..console import log_stream_name
-from ..core import Lock, Stopped, UserError, asked_to_stop, die_with_parent, expand, is_own, obey_parent, read_json, write_atomic, writing
+from ..core import Lock, Stopped, UserError, asked_to_stop, die_with_parent, expand, obey_parent, read_json, write_atomic, writing
 from ..exports import warn_if_not_exported
 from ..files import project_folder
 from ..launcher.outcome import Deaths, Interrupted, Outcome, RunFailed, WorkerDied, run_attempts
@@ -39,6 +39,7 @@ from .stopped import mention_stopped
 from .processes import Kernel, adopt, call, execute_notebook, set_title, start_forkserver
 from ..signals import StopAsked, defer_stop, stop_signals
 from ..training.run_code import log_edits, warn_of_unused_edits
+from .scoring import lacks_test_scores, score_stored_model
 
 # %% ../../nbs/jobs/52_launch.ipynb #2285180a
 def _torchrun(entrypoint, args: tuple, nproc: int, cluster: Cluster | None = None) -> dict:
@@ -225,9 +226,9 @@ def launch(
         if not cluster:
             mention_stopped(run_dir, cfg, nproc, suffix)
         check_same_run(cfg, run_dir)
-        forget_edited_modules(cfg.train)
+        forget_edited_modules(cfg)
         if _needs_no_copy(cfg, run_dir):
-            return _say_finished(run_dir)
+            return _tested(cfg, _say_finished(run_dir), leads)
         data = plan(cfg, world_size, nproc, images_of(run_dir)).data
         # The processes of a job that Slurm has taken back may need a moment to end.
         with _held(run_dir, patience=60 if in_job else 1) if leads else nullcontext():
@@ -237,10 +238,10 @@ def launch(
                     if in_job:
                         cluster.link(run_dir)
                 elif not cluster.reach(unless=run_dir / "record.json"):  # the first node has waited for another job, which has trained this very run
-                    return _say_finished(run_dir)
+                    return _tested(cfg, _say_finished(run_dir), leads)
                 restarts = 0 if cluster else restarts  # of a job: slurm/launch.sh
                 _start(cfg, nproc, run_dir, start or partial(_start_workers, cluster=cluster), restarts, patience=5 if cluster else 0)
-    return run_dir
+            return _tested(cfg, run_dir, leads)
 
 # %% ../../nbs/jobs/52_launch.ipynb #b4c47158
 @contextmanager
@@ -265,6 +266,15 @@ def _finished(run_dir: Path, data) -> bool:
         raise UserError(f"{run_dir} was trained on other images under the same name; rename the data folder, or delete the run to train it again.")
     _say_finished(run_dir)
     return True
+
+
+def _tested(cfg: Config, run_dir: Path, leads: bool) -> Path:
+    "A finished run, with its test scores if `data.test` asks for them. Other nodes wait, or srun would end the first."
+    if leads and lacks_test_scores(cfg, run_dir):
+        run_workers(score_stored_model, 1, cfg, run_dir)
+    while not leads and lacks_test_scores(cfg, run_dir) and not asked_to_stop():
+        time.sleep(1)
+    return run_dir
 
 
 def _say_finished(run_dir: Path) -> Path:
@@ -341,7 +351,8 @@ def _prepare(cfg: Config, run_dir: Path) -> None:
     # The workers run elsewhere (papermill's kernels start beside the notebook): their paths must not depend on it.
     local = cfg.data.preload
     data = cfg.data.model_copy(update={"root": cfg.data.root.absolute(), "preload": local if local is None or str(local).startswith("~") or "$" in str(local) else local.absolute()})
-    own = {field: os.path.abspath(name) for field in OWN if is_own(name := getattr(cfg.train, field))}
+    data = data.model_copy(update={field: os.path.abspath(name) for field, name in data.own_parts.items()})
+    own = {field: os.path.abspath(name) for field, name in cfg.train.own_parts.items()}
     if (weights := cfg.train.weights) and expand(weights).exists():
         own["weights"] = str(expand(weights).absolute())
     save_config(cfg.model_copy(update={"data": data, "train": cfg.train.model_copy(update=own)}), run_dir / "config.toml")
@@ -388,7 +399,7 @@ def _start(cfg: Config, nproc: int, run_dir: Path, start, restarts: int, patienc
 # %% ../../nbs/jobs/52_launch.ipynb #3d51a7ab
 def _wandb_paths() -> dict[str, str]:
     "wandb's variables that hold paths, in full: the workers' kernels start beside the notebook."
-    names = [name for name in os.environ if re.fullmatch(r"WANDB_(\w*DIR|\w+_FILE|CONFIG_PATHS)", name) and os.environ[name]]
+    names = [name for name in os.environ if re.fullmatch(r"WANDB_(\w*DIR|\w+_FILE|CONFIG_PATHS|SWEEP_PARAM_PATH)", name) and os.environ[name]]
     return {name: ",".join(os.path.abspath(os.path.expanduser(path)) for path in (os.environ[name].split(",") if name.endswith("PATHS") else [os.environ[name]])) for name in names}
 
 

@@ -59,6 +59,7 @@ def check_training_together(
     errands: Sequence[JobSpec],  # of the machines, as `spec_of_training` makes them
 ) -> None:  # raises UserError
     "Refuse machines that cannot train together."
+    from rscd_nb.algorithms.gossip import Gossip
     from rscd_nb.training.train import check_training
 
     t, sizes = cfg.train, tuple(one.workers for one in errands)
@@ -75,7 +76,7 @@ def check_training_together(
         check_training(t, sum(sizes), sizes[0])
     if t.between == "machines" and len(set(sizes)) > 1:
         try:
-            topology = make_topology(t.topology, len(sizes), 1)
+            topology = Gossip.topology_of(t, len(sizes), 1)
         except UserError:  # of a number that may change
             topology = make_topology("ring", len(sizes), 1)
         check_unlike(sizes, topology, t.wire)

@@ -34,6 +34,7 @@ from ..methods import OTHER_NAMES
 _NAMED = ("strategy", "epochs", "lr", "batch_size", "seed", "simulate")  # keys that have a parameter of their own
 _KEYS = {key: f"data.{key}" for key in DataConfig.model_fields}
 _KEYS |= {key: f"train.{OTHER_NAMES.get(key, key)}" for key in (*TrainConfig.model_fields, *OTHER_NAMES)}
+_TABLES = {"params": "train.params", "train.params": "train.params", "data.params": "data.params"}
 _SYNONYMS = {"learning_rate": "lr", "workers": "simulate", "data": "data_config", "train": "train_config"}
 
 
@@ -46,7 +47,9 @@ def _check_injected(cell: str, previous: str) -> None:
         if name in known or name.startswith("PAPERMILL_"):  # of --inject-paths
             continue
         key = name.rpartition(".")[2]
-        if key in _KEYS and key not in known:
+        if name.rpartition(".")[0] in _TABLES:
+            hint = f'set it with -y "overrides: {{{name}: VALUE}}".'
+        elif key in _KEYS and key not in known:
             hint = f'set this key with -y "overrides: {{{_KEYS[key]}: VALUE}}".'
         else:
             hint = nearest(_SYNONYMS.get(key, key.lower()), known)
@@ -75,8 +78,10 @@ def _flat(values: Any, prefix: str = "") -> dict[str, Any]:  # raises UserError
     for name, value in values.items():
         typed = f"{prefix}{name}"
         half, _, key = typed.rpartition(".")
-        if typed in Config.model_fields:
+        if typed in (*Config.model_fields, *_TABLES):
             flat |= _flat(value, f"{typed}.")
+        elif half in _TABLES:
+            flat[f"{_TABLES[half]}.{key}"] = value
         elif key in _KEYS and half in ("", _KEYS[key].partition(".")[0]):
             flat[_KEYS[key]] = as_text(OTHER_NAMES.get(key, key), value)
         else:
@@ -89,7 +94,7 @@ def _flat(values: Any, prefix: str = "") -> dict[str, Any]:  # raises UserError
 
 def _override(key: str, value: Any) -> str:
     "A value as --set takes it."
-    value = value if isinstance(value, (int, float)) else str(value)
+    value = value if isinstance(value, (int, float, list, tuple)) else str(value)
     return f"{key}={tomli_w.dumps({'x': value}).removeprefix('x = ').strip()}"
 
 # %% ../../nbs/jobs/parameters.ipynb #3ddd03a3
@@ -154,5 +159,5 @@ def parameters_of(run_dir: str | Path) -> dict[str, Any]:  # raises UserError
     values = _flat(read_config(Path(run_dir) / "config.toml").model_dump(mode="json"))
     named = {key: values.pop(f"train.{key}") for key in _NAMED}
     defaults, example = _flat(Config().model_dump(mode="json")), _flat(EXAMPLE)
-    overrides = {key: value for key, value in values.items() if key in example or value != defaults[key]}
+    overrides = {key: value for key, value in values.items() if key in example or value != defaults.get(key)}
     return named | {"overrides": overrides, "run_dir": str(run_dir)}

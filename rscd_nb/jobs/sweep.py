@@ -34,6 +34,8 @@ from .launch import Interrupted, RunFailed, find_run, launch
 from .netlab import train_in_network
 from ..records import is_packed
 from ..signals import deferred_stops, stop_signals
+from .scoring import lacks_test_scores
+from ..parts import check_params
 
 # %% ../../nbs/jobs/55_sweep.ipynb #656b46b6
 @dataclass(frozen=True)
@@ -74,6 +76,8 @@ class Sweep:
         "Refuse a model, strategy, wire or topology of any run that does not exist, or does not fit the number of workers."
         from rscd_nb.training.train import check_training
 
+        for data in dict.fromkeys(cfg.data for cfg in self.configs):
+            check_params(data)
         for t in (cfg.train for cfg in self.configs):
             check_training(t, t.simulate or nodes * per_node, t.simulate or per_node)
 
@@ -136,7 +140,7 @@ def load_sweep(
     for key in ("data", "train"):
         if not all(isinstance(file, str) for file in lists[key]):
             raise UserError(f"{path}: {key} lists files, such as [\"config/{key}/...toml\"], not {lists[key]}.")
-    places = lambda cfg: [str(cfg.data.root), *(getattr(cfg.train, field) for field in (*OWN, "weights"))]
+    places = lambda cfg: [str(cfg.data.root), cfg.data.partition, *(getattr(cfg.train, field) for field in (*OWN, "weights"))]
     different: dict[str, tuple[dict, Config]] = {}
     for values in itertools.product(*lists.values()):
         cfg = _config(path, cell := dict(zip(lists, values)), overrides)
@@ -162,11 +166,11 @@ def finished(
     network: str | None = None,  # speed of the emulated network that it is trained in
     gpu_type: str | None = None,  # that its Slurm job asks for, by `gpu_type_of`; None: it is trained on this machine
 ) -> bool:
-    "Tell whether a run of this configuration has a record for these GPUs, in its folder or packed."
+    "Tell whether a run of this configuration has a record for these GPUs, in its folder or packed, with the test scores that it asks for."
     if gpu_type is not None:
-        return finished_for_request(find_run(cfg, world_size, runs), "" if cfg.train.device == "cpu" else gpu_type)
+        return finished_for_request(find_run(cfg, world_size, runs), "" if cfg.train.device == "cpu" else gpu_type, partial(lacks_test_scores, cfg))
     run_dir = _folder(cfg, world_size, runs, network)
-    return (run_dir / "record.json").is_file() or is_packed(run_dir)
+    return ((run_dir / "record.json").is_file() or is_packed(run_dir)) and not lacks_test_scores(cfg, run_dir)
 
 # %% ../../nbs/jobs/55_sweep.ipynb #fa801328
 class SomeFailed(UserError):
@@ -192,6 +196,8 @@ def run_in_turn(
                 raise _stopped(len(todo) - todo.index(i), len(todo))
             logger.info(f"run {todo.index(i) + 1} of {len(todo)}: {sweep.words(i)}")
         elif not (run_dir := _folder(cfg, nproc, runs, network)).exists():
+            if cfg.data.test:
+                logger.warning(f"{run_dir.name} is packed without its model, so data.test cannot add scores to it")
             folders.append(run_dir)  # packed
             continue
         try:

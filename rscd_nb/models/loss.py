@@ -15,6 +15,8 @@ from torch import Tensor
 from torch.nn.functional import cross_entropy
 
 from ..config import TrainConfig
+from ..core import is_own
+from .custom import custom_criteria
 
 Criterion = Callable[[Tensor, Tensor], Tensor]  # logits (B, classes) and labels (B,) -> mean loss, nats
 
@@ -67,6 +69,8 @@ def make_criteria(
     device: torch.device,  # of the logits
 ) -> list[Criterion]:  # one for each shard
     "The training loss of each worker."
+    if is_own(cfg.loss):
+        return custom_criteria(cfg, labels, shards, n_classes, device)
     if not cfg.logit_adjustment:
         return [cross_entropy_of(cfg)] * len(shards)
     overall = class_shares(labels, n_classes).to(device)

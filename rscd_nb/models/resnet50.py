@@ -20,9 +20,11 @@ from torchvision.models.resnet import Bottleneck, ResNet
 from ..config import TrainConfig
 from ..core import find, is_own
 from ..edits import editable
+from .custom import custom_optimizer
 from .gpt import GPT
 from .model import cifar_resnet, construct, narrow_resnet, resnet9
 from .optim import adam_variant, fill_momentum, lr_scale
+from ..parts import with_params
 
 # %% ../../nbs/models/resnet50.ipynb #280d2acf
 @editable
@@ -55,7 +57,7 @@ def find_model(
         return lambda cfg, n_classes: make(n_classes, context=cfg.crop)
     if name.startswith("vit") and not is_own(name):
         return lambda cfg, n_classes: make(num_classes=n_classes, image_size=cfg.crop)
-    return lambda cfg, n_classes: make(num_classes=n_classes)
+    return lambda cfg, n_classes: with_params(cfg, "model", make)(num_classes=n_classes)
 
 # %% ../../nbs/models/resnet50.ipynb #ce40ba94
 @editable
@@ -99,6 +101,8 @@ def make_optimizer(
     groups = [group for group in groups if group["params"]]
     lr, betas = cfg.lr * lr_scale(cfg, alone), (0.9, cfg.beta2)
 
+    if is_own(cfg.optimizer):
+        return custom_optimizer(groups, cfg, lr)
     if variant := adam_variant(groups, {p: name for name, p in named}, cfg, lr, betas, alone):
         return variant
     if cfg.optimizer == "sgd":

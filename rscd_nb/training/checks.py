@@ -8,7 +8,8 @@ __all__ = ['check_batch', 'check_training', 'check_shapes', 'Plan', 'plan', 'mak
 # %% ../../nbs/training/checks.ipynb #a8f8852a
 import hashlib
 import json
-from collections.abc import Callable
+import zlib
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
@@ -22,19 +23,22 @@ from ..algorithms.registry import check_strategy
 from ..algorithms.simulate import check_memory, free_memory
 from ..cells import is_from_cell
 from ..config import Config, TrainConfig
-from ..core import UserError, check_folder
-from ..data.dataset import RoadData
+from ..core import UserError, check_folder, is_own
+from ..data.archives import archives_in
+from ..data.dataset import RoadData, Split
 from ..data.loader import loader_class, reshuffles, steps_per_epoch
 from ..data.memory import check_images_fit, memory_for
 from ..data.pipeline import partition, read_dataset
 from ..data.preload import preload
 from ..distributed.comm.process_group import gather, pick_device
 from ..edits import edit_error, is_edited
-from ..models.resnet50 import find_model, make_model, resnet50
+from ..models.custom import check_loss, check_optimizer
+from ..models.resnet50 import find_model, make_model, make_optimizer, no_decay, resnet50
 from ..models.weights import load_weights
+from ..parts import check_params, part_error
 from .batch_split import check_division
 from .own_files import code_files
-from .run_code import changes_in_words, current_edits
+from .run_code import changes_in_words, current_edits, split_name
 
 # %% ../../nbs/training/checks.ipynb #6099203d
 def allows_uneven_batches(t: TrainConfig) -> bool:
@@ -62,6 +66,7 @@ def check_training(
 ) -> None:  # raises UserError
     "Reject a model, strategy, compression, topology or batch size that is unknown or does not fit the workers."
     find_model(t.model)
+    check_params(t)
     check_strategy(t, world_size, t.workers_per_node or workers_per_node)
     (check_division if allows_uneven_batches(t) else check_batch)(t, world_size)
 
@@ -154,17 +159,16 @@ class Plan:
     data: RoadData  # what is on disk
     shards: list[np.ndarray]  # training positions of each worker
     steps_per_epoch: int  # updates
+    split: str = ""  # the partition in words, by `split_name`
 
 
-def _staged_data(cfg: Config, trained_on: str) -> RoadData:
-    "The data set, from a copy on this node if the configuration asks for one."
-    root, local, on_bad = cfg.data.root, cfg.data.local_folder, cfg.data.on_bad_image
-    if not local:
-        return read_dataset(root, on_bad, trained_on)
-    data = read_dataset(preload(root, local, skip=on_bad == "skip", test=False), on_bad, trained_on)
-    if trained_on not in ("", data.digest):  # the digest of an older run covers the test archive
-        data = read_dataset(preload(root, local, skip=on_bad == "skip"), on_bad, trained_on)
-    return data
+def _try_custom_parts(t: TrainConfig, data: RoadData, shards: list[np.ndarray]) -> None:
+    if is_own(t.loss):
+        check_loss(t, data.train.labels, shards, len(data.classes))
+    if is_own(t.optimizer):
+        model = make_model(t, len(data.classes))
+        named: list[tuple[str, Tensor]] = [(name, p) for name, p in model.named_parameters() if p.requires_grad]
+        check_optimizer(t, make_optimizer(named, t, no_decay(model)), [p for _, p in named])
 
 
 def plan(
@@ -181,11 +185,16 @@ def plan(
             "set --nproc 1, or train.simulate=0 for real workers."
         )
     check_training(t, world_size, t.simulate or processes_per_node)
+    check_params(cfg.data)
     loader_class(cfg.data.loader)
-    data = _staged_data(cfg, trained_on)
-    shards = partition(data.train.labels, world_size, cfg.data)
+    data = staged_data(cfg, trained_on)
+    if cfg.data.test:
+        read_test_split(cfg, data)
+    paths = {"paths": data.train.paths} if is_own(cfg.data.partition) else {}  # an edited `partition` may not take them
+    shards = partition(data.train.labels, world_size, cfg.data, **paths)
     steps = steps_per_epoch(len(data.train), t.batch_size, 1 if allows_uneven_batches(t) else world_size)
     check_shapes(t, len(data.classes), t.batch_size // world_size // t.accumulate * t.accumulate)
+    _try_custom_parts(t, data, shards)
     if t.weights:
         load_weights(make_model(t, len(data.classes)), t)
     if t.padding:
@@ -197,7 +206,31 @@ def plan(
     # A launcher that queried a GPU would keep a context on it, so there the worker checks.
     if t.simulate and (device := pick_device(t.device)).type == "cpu":
         check_memory(make_model(t, len(data.classes)), t, device)
-    return Plan(data, shards, steps)
+    return Plan(data, shards, steps, split_name(cfg.data, current_edits()))
+
+# %% ../../nbs/training/checks.ipynb #76ddfc6d
+def staged_data(cfg: Config, trained_on: str) -> RoadData:
+    "The data set, from a copy on this node if the configuration asks for one."
+    root, local, on_bad = cfg.data.root, cfg.data.local_folder, cfg.data.on_bad_image
+    if not local:
+        return read_dataset(root, on_bad, trained_on)
+    data = read_dataset(preload(root, local, skip=on_bad == "skip", test=False), on_bad, trained_on)
+    if trained_on not in ("", data.digest):  # the digest of an older run covers the test archive
+        data = read_dataset(preload(root, local, skip=on_bad == "skip"), on_bad, trained_on)
+    return data
+
+
+def read_test_split(cfg: Config, data: RoadData) -> Split:  # raises UserError
+    "The test images of a dataset. Their archive is unpacked only now, because training does not need it."
+    root, local, on_bad = cfg.data.root, cfg.data.local_folder, cfg.data.on_bad_image
+    if data.test is None and local and "test" in archives_in(root):
+        data = read_dataset(preload(root, local, skip=on_bad == "skip"), on_bad)
+    if data.test is None:
+        raise UserError(
+            f"data.test is set, but {root} has no labeled test images besides the validation set in {data.scored}/; "
+            "give it both val/<class>/ and test/<class>/, or leave the key out."
+        )
+    return data.test
 
 # %% ../../nbs/training/checks.ipynb #d0240be8
 def make_run_dir(
@@ -209,13 +242,15 @@ def make_run_dir(
     return Path(run_dir)
 
 # %% ../../nbs/training/checks.ipynb #a30144ed
-def check_ranks_agree(cfg: Config, data: RoadData) -> None:
+def check_ranks_agree(cfg: Config, data: RoadData, shards: Sequence[np.ndarray] = ()) -> None:
     "Raise UserError on all ranks unless they have the same chapters, images, configuration and custom files."
     for rank, theirs in enumerate(edits := gather(current_edits())):
         if words := changes_in_words(edits[0], theirs):
             raise UserError(f"workers 0 and {rank} differ in {words}; export the same code on every node.")
-    files = [path.read_bytes().hex() for name, path in code_files(cfg.train).items() if not is_from_cell(f"{name}:")]
-    mine = hashlib.sha256(json.dumps([data.digest, cfg.train.model_dump(mode="json"), files]).encode()).hexdigest()
+    files = [path.read_bytes().hex() for name, path in code_files(cfg).items() if not is_from_cell(f"{name}:")]
+    mine = hashlib.sha256(
+        json.dumps([data.digest, cfg.data.test, cfg.train.model_dump(mode="json"), files]).encode()
+    ).hexdigest()
     digests = [None] * dist.get_world_size()
     dist.all_gather_object(digests, mine)
     if len(set(digests)) > 1:
@@ -224,3 +259,6 @@ def check_ranks_agree(cfg: Config, data: RoadData) -> None:
             f"workers {odd} differ from worker 0 in their images, configuration or custom files; "
             f"give every node the same copy of {data.root.name}{' and of your files' * bool(files)}."
         )
+    if is_own(cfg.data.partition) and len({*gather(tuple(zlib.crc32(shard.data) for shard in shards))}) > 1:
+        remedy = "do not let it depend on hash(), on the order of a set, or on the images' folder"
+        raise part_error(cfg.data, "partition", "returns other shards on each rank", remedy)

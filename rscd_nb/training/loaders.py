@@ -50,6 +50,8 @@ def make_loaders(
     upright: bool = True,  # apply EXIF orientation
 ) -> Loaders:
     "This worker's loaders."
+    if plan.split.startswith("edited"):  # reshuffling would undo the edit
+        cfg = cfg.model_copy(update={"train": cfg.train.model_copy(update={"reshuffle": False})})
     t, data, shards, workers = cfg.train, plan.data, local_shards(cfg, plan, world), len(plan.shards)
     batch_size = batch_sizes[world.rank] if batch_sizes else t.batch_size // workers
     train = train_loader(cfg, data.train, shards, workers, world.device, batch_size if batch_sizes else None, upright)

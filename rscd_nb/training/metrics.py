@@ -43,3 +43,12 @@ def is_data_bound(
 ) -> bool:
     "True if the loader limits a run's speed."
     return share > 0.1 and share * seconds > 1
+
+# %% ../../nbs/training/metrics.ipynb #d727e15d
+_BUILT_IN = {"top1", "top5", "val_loss", "val_images", "train_loss", "consensus", "epoch", "step", "lr"}
+_BUILT_IN |= {"train_seconds", "images_per_s", "bytes_sent"}
+
+
+def own_metrics(scores: dict) -> dict[str, float]:
+    "The numbers that a user's code has added to the scores of an epoch."
+    return {name: value for name, value in scores.items() if name not in _BUILT_IN and isinstance(value, int | float)}

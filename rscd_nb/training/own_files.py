@@ -19,8 +19,8 @@ from pathlib import Path
 from loguru import logger
 
 from ..cells import is_from_cell
-from ..config import OWN, TrainConfig
-from ..core import expand, is_installed, is_own, package_of, write_atomic, writing
+from ..config import PARTS, Config, TrainConfig
+from ..core import expand, is_installed, package_of, write_atomic, writing
 from ..exports import is_added
 from ..models.weights import find_weights
 
@@ -55,24 +55,23 @@ def _neighbors(file: Path) -> dict[Path, Path]:  # full path -> path below the f
     return {path: path.relative_to(folder if path.is_relative_to(folder) else root) for path in found[1:]}
 
 # %% ../../nbs/training/own_files.ipynb #d78fa049
-def code_files(cfg: TrainConfig) -> dict[str, Path]:
+def code_files(cfg: Config) -> dict[str, Path]:
     "The user's code, by the name of its copy in `own/`."
     files = {}
-    for field in OWN:
-        if is_own(name := getattr(cfg, field)):
-            file = Path(name.rpartition(":")[0])
-            files[f"{field}-{file.name}"] = file
-            files |= {f"{field}-{relative}": path for path, relative in _neighbors(file).items()}
+    for field, name in cfg.own_parts.items():
+        file = Path(name.rpartition(":")[0])
+        files[f"{field}-{file.name}"] = file
+        files |= {f"{field}-{relative}": path for path, relative in _neighbors(file).items()}
     return files
 
 
-def _contents(cfg: TrainConfig, run_dir: Path) -> Iterator[tuple[Path, Path, bytes]]:
+def _contents(cfg: Config, run_dir: Path) -> Iterator[tuple[Path, Path, bytes]]:
     "Each of the user's files, the place of its copy, and what that copy would hold now."
     for name, path in code_files(cfg).items():
         if path.is_file():
             yield path, run_dir / "own" / name, path.read_bytes()
-    if cfg.weights and expand(cfg.weights).exists():  # otherwise a model on Hugging Face
-        with open(path := find_weights(cfg.weights), "rb") as file:
+    if (weights := cfg.train.weights) and expand(weights).exists():  # otherwise a model on Hugging Face
+        with open(path := find_weights(weights), "rb") as file:
             digest = hashlib.file_digest(file, "sha256").hexdigest()
         yield path, run_dir / "own" / f"weights-{path.name}.sha256", digest.encode()
 
@@ -106,12 +105,12 @@ def _has_changed(copy: Path, new: bytes) -> bool:
     return ast.dump(before) != ast.dump(now)
 
 
-def changed_files(cfg: TrainConfig, run_dir: Path) -> dict[Path, Path]:
+def changed_files(cfg: Config, run_dir: Path) -> dict[Path, Path]:
     "The user's files that differ from those of a run, each with the run's copy."
     return {path: copy for path, copy, content in _contents(cfg, run_dir) if _has_changed(copy, content)}
 
 # %% ../../nbs/training/own_files.ipynb #1ddba069
-def keep_files(cfg: TrainConfig, run_dir: Path) -> None:
+def keep_files(cfg: Config, run_dir: Path) -> None:
     "Copy the user's files to an unfinished run; raises UserError."
     for path, copy, content in _contents(cfg, run_dir):
         with writing(copy):
@@ -138,10 +137,10 @@ def _used_code(modules: dict[str, ast.Module], names: set[str]) -> dict[str, str
     return code if words <= names else _used_code(modules, names | words)
 
 
-def file_digests(cfg: TrainConfig, run_dir: Path) -> dict[str, str]:
+def file_digests(cfg: Config, run_dir: Path) -> dict[str, str]:
     "The SHA-256 of the user's code and weights that a run has kept, by their names in `own/`."
     own, digests, modules = run_dir / "own", {}, {}
-    for copy in (copy for field in (*OWN, "weights") for copy in own.glob(f"{field}-*")):
+    for copy in (copy for field in (*PARTS, "weights") for copy in own.glob(f"{field}-*")):
         for file in copy.rglob("*.py*") if copy.is_dir() else [copy]:
             name = str(file.relative_to(own))
             with suppress(OSError, SyntaxError, ValueError):  # a neighbor that is never imported may be anything
@@ -149,15 +148,17 @@ def file_digests(cfg: TrainConfig, run_dir: Path) -> dict[str, str]:
                     digests[name.removesuffix(".sha256")] = file.read_text()
                 else:
                     modules[name] = _parsed(b"" if is_from_cell(f"{name}:") else file.read_bytes())  # named by its code
-    code = _used_code(modules, {getattr(cfg, field).rpartition(":")[2] for field in OWN})
-    digests |= {name: hashlib.sha256(text.encode()).hexdigest() for name, text in code.items()}
+    for field, part in cfg.own_parts.items():
+        of_field = {name: module for name, module in modules.items() if name.startswith(f"{field}-")}
+        code = _used_code(of_field, {part.rpartition(":")[2]})
+        digests |= {name: hashlib.sha256(text.encode()).hexdigest() for name, text in code.items()}
     return dict(sorted(digests.items()))
 
 # %% ../../nbs/training/own_files.ipynb #a111cd7e
 _seen: dict[Path, bytes] = {}
 
 
-def forget_edited_modules(cfg: TrainConfig) -> None:
+def forget_edited_modules(cfg: Config) -> None:
     "Have Python import the user's modules again, if one was edited since this process last trained with it."
     now = {path.resolve(): path.read_bytes() for path in code_files(cfg).values() if path.is_file()}
     if any(_seen.get(path, content) != content for path, content in now.items()):

@@ -25,6 +25,7 @@ from ..data.partition import save_partition
 from ..distributed.comm.process_group import World, gather, process_group, raise_on_all_ranks
 from ..models.resnet50 import make_model
 from ..models.weights import load_weights
+from ..parts import docstrings
 from .checkpoint import images_of, load_scored
 from .checks import check_ranks_agree, make_run_dir, plan
 from .own_files import forget_edited_modules, keep_files
@@ -66,7 +67,7 @@ class Run:
     "One worker's part in an experiment. Creating it checks the configuration, and reads and partitions the data."
 
     track: Tracker  # set by `wrap`, as is the model
-    _model: nn.Module
+    model: nn.Module
 
     def __init__(
         self,
@@ -78,10 +79,11 @@ class Run:
         if self.world.size > 1:
             die_with_parent()
         check_same_run(cfg, Path(run_dir))
-        forget_edited_modules(cfg.train)
+        forget_edited_modules(cfg)
         self.plan = plan(cfg, self.world.size, self.world.local_size, images_of(Path(run_dir)))
         self.record = finished_record(Path(run_dir), self.plan)  # None: there is something left to train
         self.folder, self.provenance = make_run_dir(run_dir), provenance()
+        self.docstrings = docstrings(cfg)  # now, because the files may be edited during training
         self.duplicates: list[str] = []  # warnings about images that are in both splits
         self._pretrained, self._is_open, self._edits = "", False, current_edits()
         self.on_error = ExitStack()  # callbacks that free resources when training ends early
@@ -109,7 +111,7 @@ class Run:
         t, steps_per_epoch = self.cfg.train, self.plan.steps_per_epoch
         torch.manual_seed(t.seed + self.world.rank)  # dropout differs between workers
         steps = 0 if self.record else int(min(t.max_steps or math.inf, t.epochs * steps_per_epoch))
-        self.track, self._model = Tracker(self.cfg, self.folder, self.world, steps), model
+        self.track, self.model = Tracker(self.cfg, self.folder, self.world, steps), model
         with ExitStack() as stack:
             stack.enter_context(_closing(self.track))
             stack.enter_context(process_group(self.world, t.timeout))
@@ -133,12 +135,12 @@ class Run:
         self.record = None  # machines with folders of their own finish it together, from the last checkpoint
         with raise_on_all_ranks():
             if self.world.leads_folder:
-                keep_files(self.cfg.train, self.folder)
+                keep_files(self.cfg, self.folder)
                 keep_edits(self.folder)
                 with writing(path := self.folder / "config.toml"):
                     save_config(self._given, path)
                 self.save_partition()
-        check_ranks_agree(self.cfg, self.plan.data)
+        check_ranks_agree(self.cfg, self.plan.data, self.plan.shards)
         log_plan(self.cfg, self.plan, self.world)
         if self.world.leads_folder:
             self.duplicates = doubts_about_copies(self.plan.data.root, self.cfg.data.root)
@@ -150,7 +152,7 @@ class Run:
     def save_partition(self) -> None:
         "Write which worker has which image. One worker of each run folder does it."
         data, shards = self.plan.data, self.plan.shards
-        title = f"{self.cfg.data.name}, {self.cfg.data.split}, {len(shards)} workers"
+        title = f"{self.cfg.data.name}, {self.plan.split}, {len(shards)} workers"
         with writing(self.folder / "partition.npz"):
             save_partition(self.folder, data.train.labels, shards, data.classes, title)
 
@@ -160,7 +162,7 @@ class Run:
     ) -> dict:
         "Load the weights that a finished run scored into the model that was given to `wrap`, and return the record."
         assert self.record, "the run has not finished"
-        load_scored(self.folder, self._model, scored)
+        load_scored(self.folder, self.model, scored)
         return self.record
 
     def __enter__(self) -> Self:

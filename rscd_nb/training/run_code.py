@@ -12,6 +12,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import cached_property
+from importlib.util import resolve_name
 from pathlib import Path
 from textwrap import dedent
 from types import FunctionType, ModuleType
@@ -30,6 +31,7 @@ from rscd_nb.chapters import (
     running_source,
     short_digest,
 )
+from ..config import DataConfig
 from ..core import UserError, read_json, write_atomic, writing
 
 # %% ../../nbs/training/run_code.ipynb #6ec75d4c
@@ -170,11 +172,35 @@ def warn_of_unused_edits() -> None:
 TRAINING_PACKAGES = ("algorithms", "data", "distributed", "models", "training")
 
 
+_IMPORT = re.compile(r"^ *(?:from +([\w.]+) +import +(\([^)]*|.*)|import +(.*))", re.MULTILINE)
+
+
+def _imports(module: str, source: str) -> Iterator[str]:
+    "Names within this package that the import statements of a module may refer to."
+    for origin, names, modules in _IMPORT.findall(source):
+        with suppress(ImportError):
+            origin = resolve_name(origin, f"rscd_nb.{module}".rpartition(".")[0])
+        found = [origin, *(f"{origin}.{name}" for name in re.findall(r"\w+", names)), *re.findall(r"[\w.]+", modules)]
+        yield from (name.removeprefix("rscd_nb.") for name in found if name.startswith("rscd_nb."))
+
+
+def source_digests(package: Path = Path(rscd_nb.__file__).parent) -> dict[str, str]:
+    "A digest of each module that training imports, without blank lines and lines of comments."
+    paths = (path for name in TRAINING_PACKAGES for path in (package / name).rglob("*.py"))
+    unused = {".".join(path.relative_to(package).with_suffix("").parts): path for path in paths}
+    digests, wanted = {}, ["training.train"]
+    for module in wanted:
+        if path := unused.pop(module, None):
+            source = path.read_text(encoding="utf-8", errors="replace")
+            lines = (line.rstrip() for line in source.splitlines())
+            digests[module] = short_digest([line for line in lines if line and not line.lstrip().startswith("#")])
+            wanted += _imports(module, source)
+    return dict(sorted(digests.items()))
+
+
 def source_digest(package: Path = Path(rscd_nb.__file__).parent) -> str:
-    "A digest of the modules that take part in training, without blank lines and lines of comments."
-    files = sorted(path for name in TRAINING_PACKAGES for path in (package / name).rglob("[!.]*.py"))
-    lines = (line.rstrip() for path in files for line in path.read_bytes().splitlines())
-    return short_digest([line for line in lines if line and not line.lstrip().startswith(b"#")])
+    "One digest of all these modules."
+    return short_digest(source_digests(package))
 
 # %% ../../nbs/training/run_code.ipynb #51f195b1
 def stored_edits(run_dir: Path) -> dict[str, str] | None:
@@ -190,3 +216,13 @@ def keep_edits(run_dir: Path) -> None:
     text = "\n\n".join(f"# {name}\n{one.code or '# removed'}\n" for name, one in _edited_definitions().items())
     with writing(path := run_dir / "own" / "edits.py"):
         write_atomic(path, text) if text else path.unlink(missing_ok=True)
+
+# %% ../../nbs/training/run_code.ipynb #f1473ad2
+def split_name(data: DataConfig, edits: dict[str, str]) -> str:
+    "`data.split`, unless a function that computes the shards is edited."
+    used = ["partition", *["dirichlet"] * (data.partition == "dirichlet"), *["iid"] * (data.split == "IID")]
+    edited = [name for name in used if f"data.pipeline.{name}" in edits]
+    if data.own_parts or not edited:
+        return data.split
+    given = data.model_dump(include={"partition", "alpha", "classes_per_worker"}, exclude_defaults=True)
+    return f"edited {edited[0]}({', '.join(f'{key}={value}' for key, value in given.items())})"

@@ -24,6 +24,7 @@ from ..distributed.comm.process_group import World
 from ..distributed.topology import Topology
 from ..models.resnet50 import make_model
 from .checks import Plan, allows_uneven_batches
+from .metrics import own_metrics
 from .run_warnings import accuracy_by_class, doubts_about_classes
 
 # %% ../../nbs/training/run_summary.ipynb #b23e8175
@@ -41,8 +42,11 @@ def log_plan(cfg: Config, checked: Plan, world: World) -> None:
     spread = "" if allows_uneven_batches(t) else f", {min(sizes)} to {max(sizes)} images per worker"
     logger.info(
         f"{cfg.data.name}: {n} training and {len(checked.data.val)} validation images, "
-        f"{len(checked.data.classes)} classes, {cfg.data.split}{spread}"
+        f"{len(checked.data.classes)} classes, {checked.split}{spread}"
     )
+    holders = np.bincount(np.concatenate(checked.shards), minlength=n)
+    if (holders != 1).any():
+        logger.warning(f"the partition leaves out {(holders == 0).sum()} images, and repeats {(holders > 1).sum()}")
     logger.info(f"validation set: {checked.data.scored}/")
     if t.simulate:
         logger.info(check_memory(make_model(t, len(checked.data.classes)), t, world.device))
@@ -117,7 +121,7 @@ def make_record(
         "arm": cfg.train.name,
         "data": {
             "name": cfg.data.name,
-            "split": cfg.data.split,
+            "split": plan.split,
             "classes": list(plan.data.classes),
             "counts": plan.data.counts(),
             "worker_counts": [np.bincount(labels[shard], minlength=classes).tolist() for shard in plan.shards],
@@ -137,7 +141,7 @@ def make_record(
         "parameters": sum(p.numel() for p in parallel.parameters),  # those that are trained, and so sent
         "seeds": {"train": cfg.train.seed, "partition": cfg.data.partition_seed},
         "steps": parallel.steps,
-        "final": {k: final[k] for k in _FINAL} | {"epoch": final["epoch"]},
+        "final": {k: final[k] for k in _FINAL} | {"epoch": final["epoch"]} | own_metrics(final),
         "best": {"top1": best["top1"], "epoch": best["epoch"]},
         "val_images": final["val_images"],
         "confusion": final["confusion"],  # [true class][predicted class], images

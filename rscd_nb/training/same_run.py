@@ -6,6 +6,7 @@
 __all__ = []
 
 # %% ../../nbs/training/same_run.ipynb #610b5085
+import os
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -13,6 +14,7 @@ from pathlib import Path
 import torch
 from loguru import logger
 
+from ..chapters import CHAPTERS
 from ..config import Config, read_config
 from ..core import UserError, read_json
 from ..distributed.comm.process_group import workers_may_change
@@ -20,7 +22,7 @@ from .checkpoint import images_of
 from .checks import Plan
 from .metrics import how_to_mend
 from .own_files import changed_files
-from .run_code import changes_in_words, current_edits, stored_edits
+from .run_code import changes_in_words, current_edits, source_digests, stored_edits
 
 # %% ../../nbs/training/same_run.ipynb #8a6863b7
 def _trained_with(run_dir: Path) -> Config | None:
@@ -40,7 +42,7 @@ def _trained_with(run_dir: Path) -> Config | None:
     return None
 
 # %% ../../nbs/training/same_run.ipynb #1081a68f
-_MAY_CHANGE = {"preload", "on_bad_image", "timeout", "keep_checkpoints", "save_minutes"}  # as in `Config.hash`
+_MAY_CHANGE = {"preload", "test", "on_bad_image", "timeout", "keep_checkpoints", "save_minutes"}  # as in `Config.hash`
 _OUTER_STEP = "outer_lr", "outer_momentum"
 
 
@@ -49,6 +51,20 @@ def config_to_resume(cfg: Config, run_dir: Path) -> Config:
     earlier, before = cfg.with_earlier_defaults(), _trained_with(run_dir)
     is_earlier = before and all(getattr(before.train, key) == getattr(earlier.train, key) for key in _OUTER_STEP)
     return earlier if is_earlier else cfg
+
+
+def _warn_of_changed_modules(run_dir: Path) -> None:
+    "Warn if training code outside the chapters has changed. An upgrade does that too, so it is no error."
+    with suppress(UserError, OSError):  # damage is reported by those who need the file
+        before, now = read_json(run_dir / "state.json").get("sources", {}), source_digests()
+        if changed := [name for name in before if name not in CHAPTERS and before[name] != now.get(name)]:
+            names = ", ".join(changed[:3]) + f" and {len(changed) - 3} more" * (len(changed) > 3)
+            is_finished = (run_dir / "record.json").is_file()
+            effect = "its result is that of the earlier code" if is_finished else "it resumes with the new code"
+            logger.warning(
+                f"warning: the code of {names} has changed since {run_dir.name} was trained, and {effect}; "
+                "for a whole run with the new code, delete its folder or set another train.name"
+            )
 
 
 def check_same_run(cfg: Config, run_dir: Path) -> None:
@@ -61,6 +77,8 @@ def check_same_run(cfg: Config, run_dir: Path) -> None:
     if keys:
         named = ", ".join(f"{half}.{key} = {old[half][key]} (now {new[half][key]})" for half, key in keys)
         raise UserError(f"{run_dir} was trained with {named}; train in another folder, or delete this one.")
+    if "RSCD_LAUNCHER" not in os.environ and os.environ.get("RANK", "0") == "0":  # once for all workers
+        _warn_of_changed_modules(run_dir)
     if (edits := stored_edits(run_dir)) is None:
         if words := changes_in_words({}, current_edits()):
             logger.warning(f"{run_dir} does not record the code that it began with, and resumes with edited {words}")
@@ -69,7 +87,7 @@ def check_same_run(cfg: Config, run_dir: Path) -> None:
             f"the code of {words} has changed since {run_dir} was trained; "
             "train in another folder, or restore the code."
         )
-    if (run_dir / "record.json").is_file() and (changed := changed_files(cfg.train, run_dir)):
+    if (run_dir / "record.json").is_file() and (changed := changed_files(cfg, run_dir)):
         raise UserError(
             f"{next(iter(changed))} has changed since {run_dir} was trained; "
             "train in another folder (for rscd train, set another train.name), or delete this one."

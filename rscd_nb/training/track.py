@@ -30,11 +30,12 @@ from tqdm import tqdm
 import rscd_nb
 from ..config import Config
 from ..console import log_stream, log_to_console
-from ..core import UserError, read_jsonl, write_atomic, writing
+from ..core import UserError, read_json, read_jsonl, write_atomic, writing
 from ..distributed.comm.process_group import World
 from ..launcher.progress import Pace
 from .hardware import processor_name
-from .run_code import current_edits, source_digest
+from .run_code import current_edits, source_digest, source_digests
+from ..wandb_sweep import warn_of_unused_values
 
 PACKAGES = ("rscd-nb", "torch", "torchvision", "decent-dp", "nvidia-dali-cuda110", "nvidia-dali-cuda120", "nvidia-dali-cuda130")  # their versions are recorded
 
@@ -177,6 +178,7 @@ def start_wandb(
     run_dir: Path,  # the run's folder
 ):
     "A wandb run, offline unless the user is logged in and the server answers; None when wandb is off or does not work."
+    warn_of_unused_values(cfg)
     if not cfg.train.wandb:
         return None
     try:
@@ -222,6 +224,10 @@ def _take_over(run, lines: list[dict]) -> None:
             shutil.rmtree(folder, ignore_errors=True)
 
 
+def _final_scores(record: dict) -> dict:
+    return record["final"] | {f"test/{name}": value for name, value in record.get("test", {}).items() if name != "confusion"}
+
+
 def _finish_wandb(run, failed: bool) -> None:
     import wandb
 
@@ -232,6 +238,16 @@ def _finish_wandb(run, failed: bool) -> None:
         late = f"wandb's server has not received the whole run within {UPLOAD} s, and may show it as crashed"
         logger.warning(f"{late}; upload the rest with wandb sync {shlex.quote(str(folder))}")
     wandb.teardown()  # an offline run's file is whole only when wandb's service has ended
+
+# %% ../../nbs/training/43_track.ipynb #3f5b8687
+def replay_to_wandb(cfg: Config, run_dir: Path, before: float) -> None:
+    "Log the metrics of a run that was trained before this time, for a sweep that has chosen its configuration again."
+    record = read_json(run_dir / "record.json")
+    if datetime.fromisoformat(record["started"]).timestamp() < int(before) and (run := start_wandb(cfg, run_dir)):
+        for line in read_jsonl(run_dir / "metrics.jsonl"):
+            _tell_wandb(run, line)
+        run.summary.update(_final_scores(record))
+        _finish_wandb(run, failed=False)
 
 # %% ../../nbs/training/43_track.ipynb #a99e066a
 _WORDS = {"loss": "loss", "train_loss": "training loss", "val_loss": "validation loss", "distance": "consensus distance", "consensus": "consensus distance", "lr": "learning rate"}
@@ -285,7 +301,7 @@ class Tracker:
         with writing(path):
             write_atomic(path, "".join(json.dumps(line) + "\n" for line in lines))
             self._file = open(path, "ab", buffering=0)
-        state = {"steps": self._bar.total, "job": os.environ.get("RSCD_JOB"), "host": platform.node(), "started": time.time(), "from_step": step, "config": self._config, "edits": self.edits}
+        state = {"steps": self._bar.total, "job": os.environ.get("RSCD_JOB"), "host": platform.node(), "started": time.time(), "from_step": step, "config": self._config, "edits": self.edits, "sources": source_digests()}
         with writing(self.run_dir / "state.json"):
             write_atomic(self.run_dir / "state.json", json.dumps(state))
         self._bar.initial = self._bar.n = self._bar.last_print_n = step  # update() would count these steps in the rate
@@ -336,7 +352,7 @@ class Tracker:
     ) -> None:  # raises UserError
         "Write the run's record: its presence says that the run finished."
         if self.main:
-            self._to_wandb(lambda run: run.summary.update(record["final"]))
+            self._to_wandb(lambda run: run.summary.update(_final_scores(record)))
             with writing(path := self.run_dir / "record.json"):
                 write_atomic(path, json.dumps(record, indent=1, allow_nan=False) + "\n")
 

@@ -29,6 +29,7 @@ from .checks import check_shapes as check_shapes
 from .checks import check_training as check_training
 from .checks import make_run_dir as make_run_dir
 from .checks import plan as plan
+from .held_out import score_test_set
 from .outliers import traits_of
 from .run import Run
 from .step_log import StepLog, epoch_metrics
@@ -156,14 +157,16 @@ def fit(
     "Train, resuming from the latest checkpoint if there is one. Afterwards `model` is the final, averaged model."
     with run:  # closes the logs and the process group
         if run.record:  # it has finished before
-            return run.load_result()
+            run.load_result()
+            return score_test_set(run, evaluate)
         trainer = Trainer(run, parallel)
         while not trainer.is_done():
             metrics = train_epoch(trainer)
             if trainer.should_validate():
                 validate(trainer, metrics)
             trainer.checkpointer.save()
-        return trainer.finish()
+        trainer.finish()
+        return score_test_set(run, evaluate)  # only with data.test
 
 # %% ../../nbs/training/train.ipynb #c2e91c8b
 @editable

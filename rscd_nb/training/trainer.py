@@ -46,7 +46,8 @@ def _balance(run: Run, parallel: Parallel, state: TrainState) -> None:
         state.batch_sizes = images_of_workers(t, parallel, lambda: make_model(t, len(data.classes)))
     if sizes := state.batch_sizes:
         parallel.set_images_per_worker(sizes)
-        run.plan = replace(run.plan, shards=partition(data.train.labels, parallel.workers, run.cfg.data, sizes))
+        if not run.cfg.data.own_parts:  # a custom partition does not depend on batch sizes
+            run.plan = replace(run.plan, shards=partition(data.train.labels, parallel.workers, run.cfg.data, sizes))
         with raise_on_all_ranks():
             if run.world.leads_folder:
                 run.save_partition()
@@ -194,8 +195,10 @@ class Trainer:
             run.cfg, run.plan, parallel, run.provenance, self.history, bad, took_part, seconds, name, waited
         )
         record |= {"edits": run.track.edits} | self.state.hardware.summary()
-        if digests := file_digests(self.cfg, run.folder):
+        if digests := file_digests(run.cfg, run.folder):
             record["own_files"] = digests
+        if run.docstrings:
+            record["docstrings"] = run.docstrings
         with raise_on_all_ranks():  # no worker reports success before the record is there
             run.track.record(record)
         log_result(record, run.duplicates)
