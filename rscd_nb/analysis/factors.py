@@ -6,11 +6,11 @@
 __all__ = []
 
 # %% ../../nbs/analysis/factors.ipynb #d98c1037
-import hashlib
-import json
 import math
+import re
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
+from itertools import product
 from typing import Any, TypeVar
 
 from .number_format import counted
@@ -57,19 +57,19 @@ def _nodes(run: Run) -> str:
 
 def _code(record: dict) -> Factors:
     "The versions of the libraries, the loader, and digests of the user's own files and of the training code."
-    versions, files = record.get("versions") or {}, record.get("own_files")
+    versions, files = record.get("versions") or {}, record.get("own_files") or {}
     dali = next((version for name, version in versions.items() if "dali" in name and version), None)
     loader = {"DaliLoader": "DALI", "TorchvisionLoader": "torchvision"}.get(record.get("loader"), record.get("loader"))
-    digest = hashlib.sha256(json.dumps(files, sort_keys=True).encode()).hexdigest()[:6] if files else None
     libraries = {name: versions.get(name) for name in ("rscd-nb", "torch", "torchvision", "decent-dp", "python")}
-    code = {"own files": digest, "source": (record.get("source_digest") or "")[:6] or None}
+    code = {"own files": tuple(sorted(files.items())), "source": (record.get("source_digest") or "")[:6] or None}
     return libraries | {"DALI": dali if loader == "DALI" else None, "loader": loader} | code
 
 # %% ../../nbs/analysis/factors.ipynb #22e6671f
 def factors_of(run: Run) -> Factors:
     "Everything that can set a run apart from another, except its seeds."
     record, setting, train = run.record, run.setting, run.record["config"]["train"]
-    factors = {key: value for key, value in run.rule.items() if key not in ("device", "simulate")}
+    factors = {key: value for key, value in run.rule.items() if key not in ("device", "simulate", "params")}
+    factors |= {f"params.{name}": value for name, value in run.rule["params"]}
     factors |= {key: last_name(factors[key]) for key in (*OWN, "weights") if factors[key]}
     factors |= {key: train.get(key, TrainConfig.model_fields[key].default) for key in ("name", "wandb", "log_every")}
     dataset = setting.data, setting.digest, setting.recipe, setting.classes, setting.images
@@ -84,8 +84,8 @@ OPTIMIZERS = {"adam": "Adam", "adamw": "AdamW", "sgd": "SGD", "accum-adam": "Acc
 
 def value_text(key: str, value: Any) -> str:
     "A factor's value, as in a table's cell."
-    if key == "optimizer":
-        return OPTIMIZERS[value]
+    if key in OWN:  # a cell or a package has no file name that tells anything
+        return OPTIMIZERS.get(value) or re.sub(r"^(cell|__init__)\.py:", "", value)
     if isinstance(value, bool):
         return "on" if value else "off"
     return "none" if value in (None, "") else f"{value:.10g}" if isinstance(value, float) else str(value)
@@ -102,6 +102,7 @@ def phrase(key: str, value: Any) -> str:
     "A factor with its value, as in a label."
     phrases: dict[str, Callable[[], str]] = {
         "weights": lambda: f"from {value}" if value else "from scratch",
+        "own files": lambda: value,
         "crop": lambda: f"{value}-pixel crops",
         "workers": lambda: counted(value, "worker"),
         "batch_size": lambda: f"batch size {value}",
@@ -111,6 +112,8 @@ def phrase(key: str, value: Any) -> str:
     }
     if key in phrases:
         return phrases[key]()
+    if key.startswith("params."):
+        return "" if value is None else f"{key.removeprefix('params.')} {value_text(key, value)}"
     is_self_explanatory = key in ("dataset", "model", "length", "split", "hardware", "nodes", "optimizer")
     return value_text(key, value) if is_self_explanatory else f"{key} {value_text(key, value)}"
 
@@ -208,7 +211,8 @@ class Row:
     def alpha(self) -> float:
         "The split's Dirichlet concentration: inf for IID data, and nan for a split of another kind."
         split = self.factors["split"]
-        return math.inf if split == "IID" else float(split[10:-1]) if split.startswith("Dirichlet(") else math.nan
+        dirichlet = re.fullmatch(r"Dirichlet\(([\d.e+-]+)\)", split)
+        return math.inf if split == "IID" else float(dirichlet[1]) if dirichlet else math.nan
 
 # %% ../../nbs/analysis/factors.ipynb #549a48ca
 def _name_datasets(rows: Sequence[Factors]) -> None:
@@ -218,6 +222,23 @@ def _name_datasets(rows: Sequence[Factors]) -> None:
         for number, version in enumerate(versions, 1):
             for row in version:
                 row["dataset"] = row["dataset"][0] + f" (version {number})" * (len(versions) > 1)
+
+
+def _number_versions(rows: Sequence[Factors]) -> None:
+    "Replace digests of the user's files by version numbers, where one name stands for different code."
+    digests = {id(row): row["own files"] for row in rows}
+    for row in rows:
+        row |= {key: re.sub(r"^cell-\w{12}\.py:", "cell.py:", row[key]) for key in OWN} | {"own files": ""}
+    for field in sorted({name.partition("-")[0] for files in digests.values() for name, _ in files}):
+        key = "split" if field == "partition" else field
+        code = {row: tuple(file for file in files if file[0].startswith(field)) for row, files in digests.items()}
+        for namesakes in grouped(rows, lambda row, key=key: row.get(key)):
+            versions = grouped(namesakes, lambda row, code=code: code[id(row)])
+            for number, row in ((k, row) for k, same in enumerate(versions, 1) for row in same if len(versions) > 1):
+                if key == "split":
+                    row[key] += f" (version {number})"
+                else:
+                    row["own files"] = f"{row['own files']}, {key} version {number}".removeprefix(", ")
 
 
 def _in_reading_order(rows: Sequence[Row]) -> list[Row]:
@@ -238,6 +259,10 @@ def rows_of(runs: Iterable[Run]) -> list[Row]:
     groups = grouped(((factors_of(run), run) for run in runs), lambda pair: tuple(pair[0].items()))
     factors, rows = [group[0][0] for group in groups], []
     _name_datasets(factors)
+    by_age = sorted(groups, key=lambda group: min(run.record.get("started", "") for _, run in group))
+    _number_versions([group[0][0] for group in by_age])
+    for own, key in product(factors, sorted({key for row in factors for key in row if key.startswith("params.")})):
+        own.setdefault(key, None)
     condition = dict.fromkeys(_label_keys(factors, CONDITION) + varying(factors, ["split"]))
     hardware, methods = _label_keys(factors, HARDWARE, most=0), _method_labels(factors)
     for own, group in zip(factors, groups):

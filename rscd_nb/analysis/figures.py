@@ -137,6 +137,7 @@ def draw_against(
 
 # %% ../../nbs/analysis/figures.ipynb #4bad3411
 AXIS_LABELS = {
+    "consensus": "consensus distance",
     "epoch": "epoch",
     "train_seconds": "training time (s)",
     "top1": "validation top-1 accuracy (%)",

@@ -34,14 +34,17 @@ def _settings(folder: Path) -> dict[str, Any]:
     edits = record.get("edits") or stored_edits(folder) or {}
     names = ", ".join([name.split(".", 2)[2] for name in edits][:2])
     code = f"{edit_tag(edits)} ({names}{', ...' * (len(edits) > 2)})" if edits else "as shipped"
-    return cfg.public["train"] | cfg.public["data"] | launch | {"code": code, "gpu": record.get("gpu")}
+    keys = {key: value for half in ("train", "data") for key, value in cfg.public[half].items()}
+    keys = {key: value for key, value in keys.items() if key not in ("params", "test")}
+    keys |= {f"params.{name}": value for name, value in (cfg.data.params | cfg.train.params).items()}
+    return keys | launch | {"code": code, "gpu": record.get("gpu")}
 
 # %% ../../nbs/analysis/legends.ipynb #b84e5037
 def _keys_to_show(runs: list[dict[str, Any]]) -> list[str]:
     "Keys that tell the runs apart."
 
     def distinct(*keys: str) -> int:
-        return len({tuple(run[key] for key in keys) for run in runs})
+        return len({tuple(run.get(key) for key in keys) for run in runs})
 
     differing = [key for key in dict.fromkeys(key for run in runs for key in run) if distinct(key) > 1]
     shown = [key for key in ("name", "root", "partition", "model", "workers", "network", "code") if key in differing]
@@ -70,5 +73,5 @@ def run_labels(
     settings = [_settings(folder) for folder in folders]
     _name_cells(settings)
     keys = _keys_to_show([run for run in settings if run])
-    labels = [", ".join(run[k] if k == "name" else f"{k}={run[k]}" for k in keys if run) for run in settings]
+    labels = [", ".join(run[k] if k == "name" else f"{k}={run[k]}" for k in keys if k in run) for run in settings]
     return [label if label and labels.count(label) == 1 else folder.name for label, folder in zip(labels, folders)]

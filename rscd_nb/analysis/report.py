@@ -23,16 +23,18 @@ import pandas as pd
 from matplotlib.figure import Figure
 
 from .factors import rows_of
+from .number_format import counted, listed
 from .report_folder import ReportFolder, check_records, record_files
 from .report_html import standalone_page
 from .report_markdown import Page, number_captions, relinked, to_page, within_one_page
 from .report_readme import check_not_filled
 from .report_text import insert_values
-from .runs import load_for_report
+from .runs import Run, load_for_report
 from .spreadsheet import runs_csv
 from ..core import UserError, check_folder, write_atomic
 from ..files import project_folder
 from ..jobs.processes import Kernel, adopt, execute_notebook, start_forkserver
+from ..methods import look_of
 from ..released import released_names
 from ..torch_patches import main_not_imported
 
@@ -152,6 +154,17 @@ def _study_pages(runs: Path) -> list[Page]:
     )
 
 
+def _with_title(text: str, folder: Path, runs: Sequence[Run]) -> str:
+    "The page of a user's report, under a title that names its methods and datasets."
+    methods = [*dict.fromkeys(look_of(row.factors["strategy"]).label for row in rows_of(runs))]
+    datasets = sorted({run.setting.data for run in runs})
+    title = " on ".join(
+        listed(names) if len(names) <= 4 else counted(len(names), kind)
+        for names, kind in ((methods, "method"), (datasets, "dataset"))
+    )
+    return standalone_page(text, folder, f"Training with {title}")
+
+
 def _own_pages(runs: Path, folder: ReportFolder) -> list[Page]:
     parameters = {"runs": str(runs), "formats": ["png", "pdf"]}
     pages = _execute_all([(ANALYSIS / f"runs_{page}.ipynb", parameters) for page in ("method", "results")])
@@ -175,7 +188,7 @@ def write_reports(
     folder.write({f"figures/{name}": content for page in pages for name, content in page.files.items()})
     texts = {f"{page.name}.md": relinked(page.text, _from_reports) for page in pages}
     whole = relinked("\n".join(texts.values()), within_one_page)
-    texts["report.html"] = standalone_page(whole, out, "" if of_study else "Method and Results")
+    texts["report.html"] = standalone_page(whole, out) if of_study else _with_title(whole, out, found)
     labels = {} if of_study else {run.record["run"]: row.label for row in rows_of(found) for run in row.runs}
     texts["runs.csv"] = runs_csv(found, labels)
     files = {name: text.encode() for name, text in texts.items()}

@@ -93,6 +93,7 @@ def _without_names(run: Run, machines: list[str]) -> dict:
     record = {key: value for key, value in run.record.items() if key != "host"}
     data, train = (record["config"][half] for half in ("data", "train"))
     own = {key: last_name(train[key]) for key in (*OWN, "weights") if train.get(key)}
+    data = data | {"partition": last_name(data["partition"])}
     config = {"data": data | {"root": record["data"]["name"], "preload": None}, "train": train | own}
     if stages := record.get("took_part"):
         numbered = [[[f"node {k}", *rest] for k, (_, *rest) in enumerate(stage["machines"], 1)] for stage in stages]

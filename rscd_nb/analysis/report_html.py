@@ -24,6 +24,7 @@ from PIL import Image
 _STYLE = """
 body { max-width: 56rem; margin: 2rem auto; padding: 0 1rem; color: #1b1b1b; background: #fff; }
 body { font: 16px/1.55 system-ui, sans-serif; }
+header { font-size: 2.2em; font-weight: bold; line-height: 1.2; text-align: center; }
 h1, h2, h3 { line-height: 1.25; margin: 1.6em 0 0.5em; }
 img { display: block; margin: auto; width: calc(1.25 * var(--width)); max-width: 100%; background: #fff; }
 em { color: #555; } code { font-size: 0.9em; } pre { overflow-x: auto; } summary { cursor: pointer; }
@@ -110,6 +111,7 @@ def standalone_page(text: str, folder: Path, title: str = "") -> str:
     body = mistune.create_markdown(renderer=_Renderer(folder), plugins=["table", "math"])(text)
     heading = re.search(r"^# (.*)", text, re.MULTILINE)
     meta = '<meta charset="utf-8"><meta name="viewport" content="width=device-width">'
+    header = f"<header>{html.escape(title)}</header>\n" * bool(title)
     title = html.escape(title or (heading[1] if heading else ""))
     head = f"<head>{meta}<title>{title}</title><style>{_STYLE}</style></head>"
-    return f'<!doctype html>\n<html lang="en">{head}\n<body>\n{body}</body></html>\n'
+    return f'<!doctype html>\n<html lang="en">{head}\n<body>\n{header}{body}</body></html>\n'

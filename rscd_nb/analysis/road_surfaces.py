@@ -56,7 +56,7 @@ def _largest_comparison(runs: list[Run], model: str) -> list[Run]:
     for run in runs:
         config = run.record["config"]
         is_model = config["train"]["model"].rpartition(":")[2] == model
-        if is_model and config["data"]["partition"] in ("iid", "dirichlet") and method_label(run):
+        if is_model and run.setting.split.startswith(("IID", "Dirichlet(")) and method_label(run):
             groups.setdefault(run.setting._replace(split="", partition_seed=0), []).append(run)
 
     def size(group: list[Run]) -> tuple[bool, int, int]:  # a trial that `max_steps` ends comes last

@@ -20,13 +20,13 @@ import numpy as np
 from loguru import logger
 
 from .number_format import counted
-from ..config import TrainConfig, sized
+from ..config import DataConfig, TrainConfig, sized
 from ..core import UserError, read_json
 from ..methods import display_names, in_words
 from ..records import PackedRun, read_packed
 from ..released import released_names
 from ..training.metrics import how_to_mend, is_data_bound, read_metrics
-from ..training.run_code import edit_tag
+from ..training.run_code import edit_tag, split_name
 
 # %% ../../nbs/analysis/runs.ipynb #bc673c58
 class Setting(NamedTuple):
@@ -82,7 +82,7 @@ class Run:
             data=data["name"],
             digest=data.get("digest"),
             recipe=data.get("recipe"),
-            split=data["split"],
+            split=_split_of(record),
             partition_seed=record["seeds"]["partition"],
             classes=tuple(data["classes"]),
             images=(sum(data["counts"]["train"]), sum(data["counts"]["val"])),
@@ -159,8 +159,17 @@ class Run:
     def rule(self) -> dict:
         "Settings that define an arm: all that can change its numbers, except the seed."
         config = self.record["config"]
-        rule = _of_arm(tuple(config["train"].items())) | {k: config["data"][k] for k in ("loader", "decode_threads")}
+        rule = _of_arm(tuple((config["train"] | {"params": ()}).items()))
+        rule = rule | {k: config["data"][k] for k in ("loader", "decode_threads")}
+        rule["params"] = tuple(TrainConfig(params=own).params.items()) if (own := config["train"].get("params")) else ()
         return rule | {"code": edit_tag(self.record.get("edits", {}))}
+
+
+def _split_of(record: dict) -> str:
+    "The split in words. Earlier versions recorded the configured one even if its code was edited."
+    if not (edits := record.get("edits")):
+        return record["data"]["split"]
+    return split_name(DataConfig(**record["config"]["data"] | {"root": "."}), edits)
 
 
 @functools.lru_cache(10_000)  # tables and figures ask for it again and again

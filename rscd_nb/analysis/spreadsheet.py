@@ -12,6 +12,7 @@ import pandas as pd
 
 from .runs import Run
 from ..methods import in_words, label_of
+from ..training.metrics import own_metrics
 
 # %% ../../nbs/analysis/spreadsheet.ipynb #c0b619eb
 def _as_text(value: object) -> object:
@@ -51,6 +52,9 @@ def runs_table(
                 "commit": (record.get("git_commit") or "")[:8] + "+" * (record.get("git_clean") is False),
             }
         )
+        own = {f"params.{name}": value for name, value in rule["params"]} | own_metrics(record["final"])
+        own |= {"test top-1 (%)": round(record["test"]["top1"], 2)} if record.get("test") else {}
+        rows[-1] |= {str(_as_text(name)): value for name, value in own.items() if name not in rows[-1]}
     table = pd.DataFrame(rows)
     return table.map(_as_text).sort_values("run", ignore_index=True) if rows else table
 

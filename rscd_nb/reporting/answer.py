@@ -15,7 +15,7 @@ from ..analysis.number_format import brief, counted, listed, plain, points, to_u
 from ..analysis.statistics import FEWEST, interval, ratio_interval, ratio_text
 from .blocks import Block, paragraph
 from .run_set import RunSet
-from .summary import gains, means, results_table, speedups
+from .summary import further_scores, gains, means, results_table, speedups
 from .training_setup import hardware_text, model_name
 from .update_rules import rule_of
 
@@ -145,18 +145,25 @@ def _cost(row: Row, baseline: Row) -> str:
     return " and ".join(parts).removesuffix(",")
 
 
-def _cost_claim(group: Sequence[Row]) -> str:
+def _cost_text(group: Sequence[Row]) -> str:
     "For the best row of each other method, its speed and traffic. A single row has its own time."
     baseline, *others = group
     seconds, name = means(baseline)["seconds"], _name(baseline, group)
     took = "" if math.isnan(seconds) else f"{name} trained for {to_unit(seconds)}."
     costs = [f"{_name(row, group)} {cost}" for row in _best_of_each_method(others) if (cost := _cost(row, baseline))]
-    text = paragraph(took, f"Compared with {'it' if took else name}, {'; '.join(costs)}." * bool(costs))
-    return text and f"**Time and traffic{f' ({_where(group)})' * bool(_where(group))}.** {text}"
+    return paragraph(took, f"Compared with {'it' if took else name}, {'; '.join(costs)}." * bool(costs))
+
+
+def _cost_claims(groups: Sequence[Sequence[Row]]) -> Iterator[str]:
+    "One paragraph for all conditions that have the same costs, as simulated ones do."
+    for same in grouped(filter(_cost_text, groups), _cost_text):
+        where = "; ".join(filter(None, map(_where, same)))
+        yield f"**Time and traffic{f' ({where})' * bool(where)}.** {_cost_text(same[0])}"
 
 # %% ../../nbs/reporting/answer.ipynb #7f3fc696
 CONFOUNDS = {  # settings that have nothing to do with communication
     "optimizer": "optimizer",
+    "loss": "loss",
     "lr": "learning rate",
     "code": "code",
     "own files": "code",
@@ -173,7 +180,10 @@ def _confounds(group: Sequence[Row]) -> list[str]:
     methods: dict[str, list[str]] = {}  # by the settings in which they differ
     for row in _best_of_each_method([row for row in others if _method(row) != _method(baseline)]):
         keys = varying([row.factors, baseline.factors], method_keys(row.factors))
-        if settings := [*dict.fromkeys(plain(CONFOUNDS[key]) for key in keys if key in CONFOUNDS)]:
+        names = CONFOUNDS | {
+            key: key for key in keys if key.startswith("params.") and baseline.factors[key] is not None
+        }
+        if settings := [*dict.fromkeys(plain(names[key]) for key in keys if key in names)]:
             methods.setdefault(listed(settings), []).append(_name(row, group))
     subject = _name(baseline, group)
     return [f"{subject} differs from {listed(names)} also in {settings}" for settings, names in methods.items()]
@@ -184,8 +194,7 @@ def _limits(groups: Sequence[Sequence[Row]]) -> str:
     has_few_seeds = any(len(gains(row, group[0])) < FEWEST for group in groups for row in group[1:])
     has_variants = any(len(_best_of_each_method(group)) < len(group) for group in groups)
     return paragraph(
-        f"The results do not isolate the effect of communication: {'; '.join(confounds)} (@tbl-settings)."
-        * bool(confounds),
+        f"The results do not isolate the effect of communication: {'; '.join(confounds)}." * bool(confounds),
         "Each method is represented by its most accurate row, which was selected on the same validation set."
         * has_variants,
         f"Differences without an interval rest on fewer than {FEWEST} shared seeds, and may be due to chance."
@@ -211,6 +220,7 @@ def answer_section(report: RunSet) -> Iterator[Block]:
         yield "\n".join(f"- **{_where(group)}:** {accuracy_claim(group)}" for group in shown)
     yield _skew_claim(report.main_task)
     on_each = [same[0] for same in grouped(shown, lambda group: values_of(group[0].factors, HARDWARE))]
-    yield from map(_cost_claim, shown if len(shown) <= MAX_COSTS else on_each[:MAX_COSTS])
+    yield from _cost_claims(shown if len(shown) <= MAX_COSTS else on_each[:MAX_COSTS])
     yield _limits(shown)
     yield results_table(report.rows)
+    yield from further_scores(report.rows)

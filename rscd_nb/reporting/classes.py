@@ -13,7 +13,7 @@ import numpy as np
 import pandas as pd
 from matplotlib.figure import Figure
 
-from ..analysis.factors import Row
+from ..analysis.factors import Row, grouped
 from ..analysis.figures import draw_confusion_matrix, figure_text, name_classes, write_percentages
 from ..analysis.mistakes import draw_astray
 from ..analysis.number_format import counted, listed, plain, with_margin
@@ -82,6 +82,24 @@ def _findings(row: Row, classes: Sequence[str]) -> str:
     )
 
 
+def _never_recognized(rows: Sequence[Row], classes: Sequence[str]) -> str:
+    "The classes of which a row gets no image right, in any seed."
+
+    def missed(row: Row) -> tuple[str, ...]:
+        return tuple(classes[k] for k in np.flatnonzero(percent_of_true(confusion_of(row)).diagonal() == 0))
+
+    def some(names: Sequence[str], most: int) -> str:
+        return listed([*map(plain, names[:most]), *[f"{len(names) - most} more"] * (len(names) > most)])
+
+    sentences, groups = [], grouped(filter(missed, rows), missed)
+    for same in groups[:3]:
+        names, who = missed(same[0]), f" by {some([row.label for row in same], 2)}" * (len(same) < len(rows))
+        subject = f"classes {some(names, 5)} are" if len(names) > 1 else f"class {some(names, 1)} is"
+        sentences.append(f"The {subject} never recognized{who}.")
+    others = sum(map(len, groups[3:]))
+    return paragraph(*sentences, f"Whole classes are also missed by {counted(others, 'other row')}." * bool(others))
+
+
 def _attribute_blocks(rows: Sequence[Row], classes: Sequence[str], note: str) -> Iterator[Block]:
     scores = [
         pd.DataFrame([attribute_accuracy(np.array(run.record["confusion"]), classes) for run in row.runs])
@@ -104,7 +122,9 @@ def classes_section(report: RunSet) -> Iterator[Block]:
     shown = [row for panel in panels for row in best_rows(panel, MAX_ROWS // len(panels))]
     note, seeds = selection_note(len(shown), len(rows)), f", pooled over {counted(len(best.runs), 'seed')}"
     yield "## Classes"
-    yield paragraph("@fig-classes gives the accuracy per class.", _findings(best, classes))
+    yield paragraph(
+        "@fig-classes gives the accuracy per class.", _findings(best, classes), _never_recognized(rows, classes)
+    )
     figure, names = draw_class_accuracy(shown, classes)
     dataset = plain(rows[0].factors["dataset"])
     yield Plot(figure, "classes", f"Top-1 accuracy (%) for each class of {dataset}.{note}{names}")

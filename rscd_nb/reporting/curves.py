@@ -72,13 +72,16 @@ def _plot_range(axes: Sequence[Axes], metrics: Sequence[str], row: Row, colour: 
 def draw_learning_curves(
     panels: Sequence[Sequence[Row]],  # by `panels_of`
     x: str,  # epoch or train_seconds
+    shown: dict[str, str] = METRICS,  # with their axis labels
 ) -> Figure:
     "A column for each panel and a line of plots for each metric; a single panel has its metrics side by side."
     curves = {row: mean_curve(row, x) for panel in panels for row in panel}
-    metrics = [metric for metric in METRICS if any(curve[metric].notna().any() for curve in curves.values())]
+    metrics = [metric for metric in shown if any(curve[metric].notna().any() for curve in curves.values())]
     unit = unit_for((curve[x].max() for curve in curves.values()), TIME_UNITS) if x == "train_seconds" else ""
     styles, is_single = line_styles([*dict.fromkeys(row.method for row in curves)]), len(panels) == 1
-    shape, height = ((1, len(metrics)), 1.9) if is_single else ((len(metrics), len(panels)), 1.08 * len(metrics) + 0.3)
+    shape, height = (
+        ((1, len(metrics)), 1.9) if is_single else ((len(metrics), len(panels)), max(1.9, 1.08 * len(metrics) + 0.3))
+    )
     size = PAGE_WIDTH, height + 0.2 + 0.17 * math.ceil(len(styles) / 3)
     fig, grid = plt.subplots(
         *shape, figsize=size, sharex="col", sharey=not is_single and "row", squeeze=False, layout="constrained"
@@ -89,7 +92,7 @@ def draw_learning_curves(
             if x == "epoch" and len(row.runs) > 1:
                 _plot_range(axes, metrics, row, styles[row.method]["color"])
         for ax, metric in zip(axes, metrics, strict=True):
-            ax.set_ylabel(METRICS[metric] * (number == 0), fontsize=7.5)
+            ax.set_ylabel(shown[metric] * (number == 0), fontsize=7.5)
             ax.locator_params(nbins=4)
             ax.tick_params(labelsize=7)
             ax.grid(alpha=0.3)
@@ -98,6 +101,9 @@ def draw_learning_curves(
     for ax in grid[-1]:
         ax.set_xlabel(f"training time ({unit})" if unit else AXIS_LABELS[x], fontsize=8)
         ax.xaxis.get_major_locator().set_params(integer=x == "epoch")
+    for ax in grid.flat if metrics == ["consensus"] else ():
+        ax.set_yscale("log", nonpositive="mask")
+        ax.tick_params(which="minor", labelsize=6)
     _legend(fig, styles)
     return fig
 
@@ -159,6 +165,20 @@ def _curves_plot(rows: Sequence[Row], x: str, name: str, against: str) -> Plot:
     return Plot(draw_learning_curves(panels, x), name, caption + selection_note(len(shown), len(rows)))
 
 
+def _consensus_blocks(rows: Sequence[Row]) -> Iterator[Block]:
+    "The curves of the rows whose replicas differ by more than rounding."
+    if apart := [row for row in rows if any((line.get("consensus") or 0) > 1e-6 for line in row.runs[0].scores)]:
+        panels = panels_of(apart)
+        yield (
+            "@fig-consensus shows the consensus distance: the root mean square distance of the workers' models from "
+            "their mean, divided by the norm of that mean. It is zero for methods with identical replicas."
+        )
+        figure = draw_learning_curves(panels, "epoch", {"consensus": AXIS_LABELS["consensus"]})
+        where = f" ({plain(_title(panels[0]))})" * bool(len(panels) == 1 and _title(panels[0]))
+        note = selection_note(sum(map(len, panels)), len(apart))
+        yield Plot(figure, "consensus", f"Consensus distance at each validation{where}.{note}")
+
+
 def curves_section(report: RunSet) -> Iterator[Block]:
     "Accuracy against label skew, and the learning curves of rows that were validated more than once."
     yield from _skew_blocks(report.main_task)
@@ -174,3 +194,4 @@ def curves_section(report: RunSet) -> Iterator[Block]:
     yield _curves_plot(rows, "epoch", "epochs", "epochs")
     if timed:
         yield _curves_plot(timed, "train_seconds", "time", "training time")
+    yield from _consensus_blocks(rows)

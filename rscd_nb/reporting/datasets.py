@@ -16,12 +16,13 @@ import numpy as np
 import pandas as pd
 from matplotlib.figure import Figure
 
-from ..analysis.factors import Row, grouped
-from ..analysis.figures import name_classes
+from ..analysis.factors import Row, grouped, seeds_of
+from ..analysis.figures import figure_text, name_classes
 from ..analysis.mistakes import images_of
-from ..analysis.number_format import counted, listed, plain
+from ..analysis.number_format import brief, counted, listed, plain
 from ..analysis.runs import Run
 from ..config import DataConfig
+from ..core import is_own
 from ..data.check import decoded
 from ..data.dataset import RoadData
 from ..data.fonts import drawn
@@ -29,6 +30,7 @@ from ..data.partition import shortened
 from ..data.pipeline import partition
 from ..data.rscd import is_rscd
 from .blocks import PAGE_WIDTH, Block, Plot, Table, paragraph
+from .custom_parts import part_blocks, part_of
 from .run_set import RunSet, about
 
 # %% ../../nbs/reporting/datasets.ipynb #f8d4a03a
@@ -64,6 +66,8 @@ def worker_counts(run: Run) -> np.ndarray | None:  # [worker][class]
         return np.array(record["data"]["worker_counts"])
     if record.get("edits") or any("images" in stage for stage in record.get("took_part") or []):
         return None
+    if is_own(record["config"]["data"]["partition"]):
+        return None
     sizes = record["data"]["counts"]["train"]
     labels = np.repeat(np.arange(len(sizes)), sizes)
     shards = partition(labels, run.setting.workers, DataConfig(**record["config"]["data"] | {"root": "."}))
@@ -90,7 +94,7 @@ def draw_splits(
     bars.locator_params(axis="x", nbins=3, integer=True)
     for ax, (name, counts) in zip(maps, splits.items()):
         picture = ax.imshow(100 * (counts / counts.sum(0).clip(1)).T, aspect="auto", vmin=0, vmax=100, cmap="Blues")
-        ax.set_title(textwrap.fill(name, 15), fontsize=7.5)
+        ax.set_title(figure_text(name, 15), fontsize=7.5)
         ax.set_xlabel("worker", fontsize=8)
         ax.set_xticks(range(0, len(counts), math.ceil(len(counts) / 4)))
     if maps:
@@ -119,12 +123,31 @@ def _dataset_text(name: str, run: Run) -> str:
     )
 
 
+def _shards_text(rows: Sequence[Row]) -> str:
+    "Which of some non-IID splits have very unequal shards, and which are the same in all seeds."
+    unequal, fixed = [], []
+    for same in grouped(rows, lambda row: row.factors["split"]):
+        name, runs = plain(same[0].factors["split"]), [run for row in same for run in row.runs]
+        known = [counts for run in runs if (counts := worker_counts(run)) is not None]
+        if (ratio := max((counts.sum(1).max() / counts.sum(1).min() for counts in known), default=1)) >= 2:
+            unequal.append(f"{brief(ratio)} times as large as the smallest with {name}")
+        is_one = len({seeds_of(run)[1] for run in runs}) == 1 or len({counts.tobytes() for counts in known}) == 1
+        fixed += [name] * (is_one and any(len(row.runs) > 1 for row in same))
+    return paragraph(
+        f"The shards are very unequal: the largest is up to {listed(unequal)}." * bool(unequal),
+        f"With {listed(fixed)}, all seeds share one split, so they do not show the variation between splits."
+        * bool(fixed),
+    )
+
+
 def _splits_text(rows: Sequence[Row]) -> str:
     if all(row.factors["workers"] == 1 for row in rows):
         return ""
     alphas = sorted({row.alpha for row in rows if math.isfinite(row.alpha)}, reverse=True)
     iid, others = [row for row in rows if math.isinf(row.alpha)], [row for row in rows if math.isnan(row.alpha)]
-    by_classes = listed([*dict.fromkeys(row.factors["split"] for row in others)])
+    names = dict.fromkeys(row.factors["split"] for row in others if not part_of(row, "partition"))
+    edited = listed([name for name in names if name.startswith("edited")])
+    by_classes = listed([name for name in names if not name.startswith("edited")])
     return paragraph(
         "Each worker trains on its own shard of the training images.",
         "The IID split assigns the images to the workers uniformly at random." * bool(iid),
@@ -132,9 +155,11 @@ def _splits_text(rows: Sequence[Row]) -> str:
         "The Dirichlet split divides each class among the workers in proportions drawn from a symmetric Dirichlet "
         f"distribution with concentration α = {listed([f'{alpha:g}' for alpha in alphas])}; "
         "a smaller α gives stronger label skew." * bool(alphas),
-        f"The split by classes assigns {plain(by_classes)}." * bool(others),
+        f"The split by classes assigns {plain(by_classes)}." * bool(by_classes),
+        f"Edited code computes the split {plain(edited)}." * bool(edited),
         "All workers take the same number of steps, so those with small shards repeat their images."
         * bool(alphas or others),
+        _shards_text([row for row in rows if not math.isinf(row.alpha)]),
     )
 
 # %% ../../nbs/reporting/datasets.ipynb #5d70ac4f
@@ -159,6 +184,7 @@ def data_section(report: RunSet) -> Iterator[Block]:
     splits = {rows[0].factors["split"]: worker_counts(rows[0].runs[0]) for rows in by_split[:MAX_SPLITS]}
     splits = {split: counts for split, counts in splits.items() if counts is not None}
     yield paragraph(_splits_text(report.rows), f"@fig-splits shows the class sizes{' and the shards' * bool(splits)}.")
+    yield from part_blocks(report.rows, "partition", "split")
     figure, names = draw_splits(run, splits)
     shards = ", and the share of each class that each worker holds (first run of each split)" * bool(splits)
     yield Plot(figure, "splits", f"Images per class of {plain(name)}{shards}.{names}")

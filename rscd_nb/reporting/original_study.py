@@ -29,6 +29,7 @@ _SHARED: dict[str, Any] = {
     "batch_size": 512,
     "length": "60 epochs",
     "wire": "fp32",
+    "loss": "cross-entropy",
 }
 _SHARED |= {"sync_every": 1, "between": "workers", "weight_decay": 2**-15, "label_smoothing": 0.1, "code": ""}
 _SHARED |= {"warmup_epochs": 5, "min_scale": 0.08, "val_crop": 224, "fix_bn": None, "logit_adjustment": 0}

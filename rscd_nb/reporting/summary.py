@@ -7,15 +7,17 @@ __all__ = []
 
 # %% ../../nbs/reporting/summary.ipynb #d8bb6a0a
 import math
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 
+import numpy as np
 import pandas as pd
 
 from ..analysis.factors import Row, baselines, same_hardware, seeds_of
-from ..analysis.number_format import plain, points, with_margin
+from ..analysis.number_format import listed, plain, points, with_margin
 from ..analysis.runs import Run
 from ..analysis.statistics import interval, paired_differences, ratio_interval, ratio_text
-from .blocks import Table, paragraph
+from .blocks import Block, Table, paragraph
+from ..training.metrics import own_metrics
 
 # %% ../../nbs/reporting/summary.ipynb #d2e027e9
 def gains(row: Row, baseline: Row) -> list[float]:
@@ -38,6 +40,31 @@ def _seconds(run: Run) -> float:
 def _interval(values: Iterable[float | None]) -> tuple[float, float]:
     known = [value for value in values if value is not None]
     return interval(known) if known else (math.nan, math.nan)
+
+
+def _per_class(confusion: list[list[int]] | None) -> float | None:
+    "Mean per-class accuracy in percent, over the classes that have images."
+    if not confusion:
+        return None
+    right, totals = np.diagonal(confusion), np.sum(confusion, axis=1)
+    return float(100 * (right[totals > 0] / totals[totals > 0]).mean())
+
+
+def _further(run: Run) -> dict[str, float | None]:
+    "The scores that only some runs have: per class if classes are unbalanced, on the test set, and the user's own."
+    record, test = run.record, run.record.get("test") or {}
+    scores = {"test_top1": test.get("top1"), "test_top5": test.get("top5") if run.top5_tells else None}
+    if any(max(sizes) >= 1.5 * min(sizes) for sizes in record["data"]["counts"].values()):
+        scores = {"per_class": _per_class(record.get("confusion")), **scores}
+        scores["test_per_class"] = _per_class(test.get("confusion"))
+    own = own_metrics(record["final"])
+    return scores | own | {f"test_{name.removeprefix('val_')}": test.get(name.removeprefix("val_")) for name in own}
+
+
+def _further_intervals(row: Row) -> dict[str, tuple[float, float]]:
+    "The mean and margin of each such score that all of a row's seeds have."
+    scores = pd.DataFrame(map(_further, row.runs), dtype=float).dropna(axis="columns")
+    return {name: interval(scores[name]) for name in scores}
 
 
 def means(row: Row) -> dict[str, float]:  # nan where no run has a value
@@ -64,6 +91,7 @@ def summary(rows: Sequence[Row]) -> pd.DataFrame:  # indexed by the rows' labels
         labels = {"condition": row.condition, "hardware": row.hardware, "method": row.method, "alpha": row.alpha}
         compared = {"baseline": baseline.label, "gain": gain, "gain_margin": margin, "speedup": speedup}
         lines.append(labels | {"seeds": len(row.runs)} | means(row) | compared)
+        lines[-1] |= {name: mean for name, (mean, _) in _further_intervals(row).items() if name not in lines[-1]}
     return pd.DataFrame(lines, index=[row.label for row in rows])
 
 # %% ../../nbs/reporting/summary.ipynb #48693c6b
@@ -144,3 +172,33 @@ def results_table(rows: Sequence[Row]) -> Table:
     }
     columns = {name: column for name, column in columns.items() if {*column} != {MISSING}}
     return Table(pd.DataFrame(columns), "results", _caption(rows, columns, bool(numbers["top1_margin"].notna().any())))
+
+# %% ../../nbs/reporting/summary.ipynb #6acafd4c
+_PERCENTAGES = {
+    "per_class": "mean per-class (%)",
+    "test_top1": "test top-1 (%)",
+    "test_top5": "test top-5 (%)",
+    "test_per_class": "test mean per-class (%)",
+}
+
+
+def _score_text(name: str, mean: float, margin: float) -> str:
+    if name in _PERCENTAGES:
+        return with_margin(mean, margin, digits=1)
+    return f"{mean:.4g}" + f" ± {margin:.2g}" * math.isfinite(margin)
+
+
+def further_scores(rows: Sequence[Row]) -> Iterator[Block]:
+    "A second table, if there are test scores, unbalanced classes or metrics of the user's."
+    scores = {row: found for row in rows if (found := _further_intervals(row))}
+    if not (names := dict.fromkeys(name for found in scores.values() for name in found)):
+        return
+    columns = label_columns([*scores])
+    for name in names:
+        texts = [_score_text(name, *found[name]) if name in found else MISSING for found in scores.values()]
+        columns[_PERCENTAGES.get(name, plain(name))] = texts
+    kinds = ["the scores on the test set"] * ("test_top1" in names)
+    kinds += ["the custom metrics"] * bool(names.keys() - _PERCENTAGES.keys())
+    kinds += ["the mean per-class accuracy, because the classes are unbalanced"] * ("per_class" in names)
+    yield f"@tbl-scores gives {listed(kinds)}."
+    yield Table(pd.DataFrame(columns), "scores", "Further scores of the final models, summarized as in @tbl-results.")

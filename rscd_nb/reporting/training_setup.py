@@ -26,7 +26,9 @@ from rscd_nb.analysis.factors import (
 )
 from ..analysis.number_format import counted, listed, plain
 from ..analysis.statistics import FEWEST
+from ..core import is_own
 from .blocks import Block, Table, paragraph
+from .custom_parts import params_text, part_blocks, part_of
 from .run_set import RunSet, about, either
 
 # %% ../../nbs/reporting/training_setup.ipynb #0e6926f8
@@ -34,7 +36,7 @@ def model_name(factors: dict) -> str:
     "A model as prose names it, such as `ResNet-50`."
     if found := re.fullmatch(r"resnet(\d+)", factors["model"]):
         return f"ResNet-{found[1]}"
-    return "a narrow ResNet" if factors["model"] == "narrow_resnet" else factors["model"]
+    return "a narrow ResNet" if factors["model"] == "narrow_resnet" else value_text("model", factors["model"])
 
 
 def _model(row: Row) -> str:
@@ -45,7 +47,8 @@ def _model(row: Row) -> str:
         stages = f"four stages of {counted(factors['depth'], 'block')}, {factors['width']} channels in the first"
         details = [stages, norm, *details]
     start = f"fine-tuned from {factors['weights']}" if factors["weights"] else "trained from scratch"
-    return plain(f"{model_name(factors)} ({'; '.join(details)}), {start}")
+    is_known = factors["weights"] or not is_own(factors["model"])  # a custom model may load weights itself
+    return plain(f"{model_name(factors)} ({'; '.join(details)})" + f", {start}" * bool(is_known))
 
 
 def _models_text(rows: Sequence[Row]) -> str:
@@ -72,9 +75,11 @@ def _preprocessing_text(rows: Sequence[Row]) -> str:
 
 # %% ../../nbs/reporting/training_setup.ipynb #f3ef7dd1
 def _loss_text(rows: Sequence[Row]) -> str:
-    smoothing = f" with label smoothing {either(rows, 'label_smoothing')}"
+    built_in, losses = [row for row in rows if not part_of(row, "loss")], [plain(part_of(row, "loss")) for row in rows]
+    is_smoothed = any(row.factors["label_smoothing"] for row in built_in)
+    smoothing = f" with label smoothing {either(built_in, 'label_smoothing')}" if is_smoothed else ""
     return paragraph(
-        f"The training loss is cross-entropy{smoothing * any(row.factors['label_smoothing'] for row in rows)}.",
+        f"The training loss is {' or '.join(dict.fromkeys(loss or f'cross-entropy{smoothing}' for loss in losses))}.",
         about(rows, "logit_adjustment", "Logits are adjusted for each worker's classes (τ = {logit_adjustment})."),
         about(rows, "fix_bn", "The BatchNorm statistics are frozen after epoch {fix_bn} (FixBN)."),
     )
@@ -83,6 +88,8 @@ def _loss_text(rows: Sequence[Row]) -> str:
 def _optimizer(rows: Sequence[Row]) -> str:
     "One optimizer with its hyperparameters."
     name = rows[0].factors["optimizer"]
+    if is_own(name) or all(part_of(row, "strategy") for row in rows):
+        return plain(part_of(rows[0], "optimizer") or value_text("optimizer", name))
     if name == "sgd":
         return f"SGD (Nesterov momentum {either(rows, 'momentum')})"
     mean = f"; its moments are updated with the mean of {either(rows, 'accum_iter')} gradients" * ("accum" in name)
@@ -94,9 +101,12 @@ def _optimizer_text(rows: Sequence[Row]) -> str:
     precisions = {"fp32": "float32", "bf16": "bfloat16 mixed precision", "fp16": "float16 mixed precision"}
     return paragraph(
         f"The optimizer is {' or '.join(optimizers)}, with a global batch size of {either(rows, 'batch_size')}.",
-        about(rows, "weight_decay", "Weight decay is {weight_decay}, except for biases and normalization layers."),
+        about(
+            rows, "weight_decay", "Weight decay is set to {weight_decay}, except for biases and normalization layers."
+        ),
         about(rows, "clip_norm", "Gradients are clipped to a norm of {clip_norm}."),
         about(rows, lambda factors: factors["accumulate"] > 1, "Each step accumulates {accumulate} micro-batches."),
+        "A custom strategy may change these settings." * any(part_of(row, "strategy") for row in rows),
         f"Computation is in {either(rows, 'precision', precisions.__getitem__)}.",
     )
 
@@ -151,24 +161,28 @@ def _edits_text(rows: Sequence[Row]) -> str:
     for first, *_ in grouped((row for row in rows if row.factors["code"]), lambda row: row.factors["code"]):
         names = listed([plain(name.rpartition(".")[2]) for name in first.runs[0].record["edits"]])
         sentences.append(f"The code {first.factors['code']} has edits of {names}.")
-    return paragraph(*sentences, "This section describes the code without edits." * bool(sentences))
+    sources = len({row.factors["source"] for row in rows})
+    versions = f"The runs used {sources} versions of the package's training code." * (sources > 1 and not sentences)
+    return paragraph(*sentences, "This section describes the code without edits." * bool(sentences), versions)
 
 # %% ../../nbs/reporting/training_setup.ipynb #35399c10
 MAX_COLUMNS = 5
 HEADINGS = {"lr": "peak learning rate", "length": "training length", "crop": "crop size"}
+OF_CODE = ("code", "source", "own files")  # no settings; labels name their versions
 NAMED_BY_METHOD = ("strategy", "epochs", "max_steps")  # the label or the training length says it
 
 
 def _setting(row: Row, key: str) -> str:
     "A cell of the table. Methods that average over all workers ignore the topology."
     is_unused = key == "topology" and row.factors["strategy"] in ("allreduce", "diloco")
+    is_unused |= key.startswith("params.") and row.factors[key] is None
     return "–" if is_unused else plain(value_text(key, row.factors[key]))
 
 
 def settings_table(rows: Sequence[Row]) -> pd.DataFrame | None:
     "For each method in each task, the factors that vary; None if its label says it all."
     keys = varying([row.factors for row in rows], [*CONDITION[:-1], *method_keys(rows[0].factors)])
-    keys = [key for key in keys if key not in (*NAMED_BY_METHOD, *BOOKKEEPING, *HARDWARE)]
+    keys = [key for key in keys if key not in (*NAMED_BY_METHOD, *OF_CODE, *BOOKKEEPING, *HARDWARE)]
     shown = [some[0] for some in grouped(rows, lambda row: (row.method, values_of(row.factors, keys)))]
     if not keys:
         return None
@@ -186,8 +200,13 @@ def training_section(report: RunSet) -> Iterator[Block]:
     "How the models were trained, and on what."
     rows, table = report.rows, settings_table(report.rows)
     yield paragraph(_models_text(rows), _preprocessing_text(rows))
+    yield from part_blocks(rows, "model", "model")
     differences = "@tbl-settings gives the settings that differ." * (table is not None)
     yield paragraph(_loss_text(rows), _optimizer_text(rows), _schedule_text(rows), differences, _edits_text(rows))
+    yield from part_blocks(rows, "loss", "loss")
+    yield from part_blocks(rows, "optimizer", "optimizer")
+    if values := params_text(rows):
+        yield values
     if table is not None:
         yield Table(table, "settings", "Settings that differ between the methods. All others are the same.")
     hardware = [*dict.fromkeys(map(hardware_text, rows))]
@@ -197,6 +216,7 @@ def training_section(report: RunSet) -> Iterator[Block]:
 def evaluation_section(report: RunSet) -> Iterator[Block]:
     "How accuracy and time were measured, and how rows are compared."
     rows, seeds = report.rows, sorted({len(row.runs) for row in report.rows})
+    tested = dict.fromkeys(f"{run.record['test']['images']:,}" for run in report.runs if run.record.get("test"))
     unless = ", unless they are frozen" * any(row.factors["fix_bn"] for row in rows)
     recalibrated = f"Any BatchNorm statistics are first recomputed on a sample of the training images{unless}."
     yield paragraph(
@@ -205,6 +225,7 @@ def evaluation_section(report: RunSet) -> Iterator[Block]:
         else "We evaluate the model on the whole validation set, and report the last epoch.",
         about(rows, "bn_images", recalibrated),
         "The validation loss is cross-entropy without label smoothing.",
+        f"Test scores are those of the final model, on {' or '.join(tested)} held-out images." * bool(tested),
         "Training time is that of the slowest worker, without start-up and evaluation. "
         "It is omitted for runs that shared their machine with other jobs or waited for data."
         * any(not row.factors["simulated"] for row in rows),

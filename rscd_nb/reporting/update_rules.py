@@ -14,12 +14,14 @@ from matplotlib.figure import Figure
 
 from ..analysis.factors import Row, grouped
 from ..analysis.figures import figure_text
-from ..analysis.number_format import counted, plain
+from ..analysis.number_format import counted, listed, plain
 from ..analysis.runs import Run
+from ..config import TrainConfig
 from ..core import UserError, is_own
 from ..distributed.topology import Topology, draw_rounds, make_topology
 from ..methods import own_name
 from .blocks import PAGE_WIDTH, Block, Plot, paragraph
+from .custom_parts import part_blocks, part_of
 from .run_set import RunSet, about, either
 
 # %% ../../nbs/reporting/update_rules.ipynb #23c65e48
@@ -78,6 +80,19 @@ RULES = {  # by name: what the method does, and its formula
 }
 
 
+REFERENCES = {  # by name in RULES: the relation to a paper, its authors, and its number on arXiv
+    "All-Reduce": ("", "Li et al. 2020", "2006.15704"),
+    "Local SGD": ("", "Stich 2018", "1805.09767"),
+    "DiLoCo": ("", "Douillard et al. 2023", "2311.08105"),
+    "decent-dp": ("", "Wang et al. 2025", "2410.11998"),
+    "Gossip (adapt-while-communicate)": ("after ", "Lian et al. 2017", "1705.09056"),
+    "Gossip (adapt-then-combine)": ("after ", "Lian et al. 2017", "1705.09056"),
+    "Streaming DiLoCo": ("", "Douillard et al. 2025", "2501.18512"),
+    "Streaming gossip": ("after ", "Douillard et al. 2025", "2501.18512"),
+    _SPARSE: ("after ", "Sarfi et al. 2025", "2508.15706"),
+}
+
+
 def rule_of(factors: dict) -> str:
     "The name of a row's rule in `RULES`, or of a custom strategy."
     strategy, every = factors["strategy"], factors["sync_every"]
@@ -105,12 +120,12 @@ def _compression(factors: dict) -> str:
     formats = {
         "bf16": "rounded to bfloat16",
         "lowrank": f"compressed to factors of rank {factors['wire_rank']}"
-        + " (PowerSGD)" * (factors["strategy"] == "allreduce"),
+        + " ([PowerSGD](https://arxiv.org/abs/1905.13727))" * (factors["strategy"] == "allreduce"),
         "topk": "compressed by top-k sparsification",
         "sparse": "reduced to the largest of every 32 values",
         **{f"int{bits}": f"quantized to {bits} bits per value" for bits in (2, 4, 8)},
     }
-    return formats.get(wire, f"compressed by {plain(wire)}")
+    return formats.get(wire, f"compressed by {plain(own_name(wire))}")
 
 
 def _has_fixed_outer_step(factors: dict) -> bool:
@@ -140,6 +155,13 @@ OPTIONS = (  # whether it applies, and its sentence with the values of factors i
     (lambda f: f["second_moment"] != "local", "The optimizer uses the {second_moment} estimate of the second moment."),
     (lambda f: f["first_moment"] == "mixed", "The momentum includes the change from averaging."),
 )
+
+
+def _configured_text(rows: Sequence[Row]) -> str:
+    "The options of a custom strategy, without a claim about what it does with them."
+    keys = ("wire", "sync_every", "order", "rounds_per_step", "between", "correct_noise", "second_moment")
+    given = [key for key in keys if any(row.factors[key] != TrainConfig.model_fields[key].default for row in rows)]
+    return f"It is configured with {listed([f'{key} = {either(rows, key)}' for key in given])}." * bool(given)
 
 
 def _options_text(rows: Sequence[Row]) -> str:
@@ -205,7 +227,8 @@ def _topology_blocks(rows: Sequence[Row]) -> Iterator[Block]:
     users = grouped(rows, lambda row: rule_of(row.factors))
     yield paragraph(
         "The *topology* divides the workers into groups of peers in each round. Each exchange takes the next one.",
-        "The mixing matrix has $W_{ij} = 1/m$ if workers $i$ and $j$ are in the same group of $m$, and 0 otherwise.",
+        "The mixing matrix has $W_{ij} = 1/m$ if workers $i$ and $j$ are in the same group of $m$, and 0 otherwise."
+        * any(not part_of(row, "strategy") for row in rows),
         *(
             f"{plain(own_name(rule_of(some[0].factors)))} uses the topology {either(some, 'topology', own_name)}."
             for some in users
@@ -228,8 +251,14 @@ def methods_section(report: RunSet) -> Iterator[Block]:
     )
     for rows in grouped(report.rows, _rule_used):
         name = _rule_used(rows[0])
-        text, formula = RULES.get(name, (f"is a custom strategy, defined in {plain(name.rpartition(':')[0])}.", ""))
-        yield paragraph(f"**{plain(own_name(name))}**", text, _options_text(rows))
-        yield formula and f"$$\n{formula}\n$$"
+        if name not in RULES:
+            yield from part_blocks(rows, "strategy", "strategy")
+            yield _configured_text(rows)
+            continue
+        (text, formula), reference = RULES[name], "({}[{}](https://arxiv.org/abs/{}))".format(*REFERENCES[name])
+        yield paragraph(f"**{name}**", reference, text, _options_text(rows))
+        yield f"$$\n{formula}\n$$"
+    yield from part_blocks(report.rows, "wire", "compression")
     if rows := [row for row in report.rows if has_topology(row)]:
         yield from _topology_blocks(rows)
+        yield from part_blocks(rows, "topology", "topology")
