@@ -408,9 +408,11 @@ def sweep_command(
     log_edits()
     gpu_type = gpu_type_of(slurm, options or ()) if slurm else None
     done = [finished(this.config(i), nodes * per_node, runs, network, gpu_type) for i in range(len(this))]
-    print(f"{sum(done)} of {len(this)} runs have finished; {'all of them have' if len(this) > 1 else 'it has'} {this.words()}")
+    untested = lambda cfg: cfg.model_copy(update={"data": cfg.data.model_copy(update={"test": False})})
+    trained = [is_done or (cfg.data.test and finished(untested(cfg), nodes * per_node, runs, network, gpu_type)) for is_done, cfg in zip(done, this.configs)]
+    print(f"{sum(trained)} of {len(this)} runs have finished; {'all of them have' if len(this) > 1 else 'it has'} {this.words()}")
     for i in range(len(this)):
-        print(f"{i:3d} {'finished' if done[i] else 'to do':9} {this.words(i)}".rstrip())
+        print(f"{i:3d} {'finished' if done[i] else 'to score' if trained[i] else 'to do':9} {this.words(i)}".rstrip())
     todo = [i for i, is_done in enumerate(done) if not is_done]
     if list_:
         return

@@ -322,6 +322,9 @@ class TrainConfig(_Half):
             raise ValueError(f"correct_noise is for gossip, not for {self.strategy}; leave it out")
         if self.correct_noise and (self.second_moment != "local" or self.optimizer in ("accum-adam", "accum-adamw")):
             raise ValueError("correct_noise is for sgd, adam and adamw with second_moment=local; leave it out, or choose one of these")
+        for key, part in (("momentum", "optimizer"), ("label_smoothing", "loss")):
+            if part in self.own_parts and not is_own(self.strategy) and getattr(self, key) not in (0, TrainConfig.model_fields[key].default):
+                raise ValueError(f"{key} does not reach a custom {part}; leave it out, and set params.{key} if the {part} takes it")
         if self.logit_adjustment and is_own(self.loss):
             raise ValueError("logit_adjustment is for the built-in loss; leave it out, and adjust the logits in your own")
         if self.first_moment == "mixed" and self.second_moment not in SHARED:
@@ -371,6 +374,8 @@ class Config(_Frozen):
         values["data"]["on_bad_image"] = DataConfig.model_fields["on_bad_image"].default
         values["train"] = {name: value for name, value in values["train"].items() if LATER.get(name, ...) != value}
         values["data"] = {name: value for name, value in values["data"].items() if name != "test" and value != {}}
+        for half in (half for half in values.values() if "params" in half):  # 1 and 1.0 are one run
+            half["params"] = json.loads(json.dumps(half["params"]), parse_float=lambda text: int(x) if (x := float(text)).is_integer() else x)
         canonical = json.dumps(values, sort_keys=True)
         return hashlib.sha256(canonical.encode()).hexdigest()[:12]
 

@@ -6,9 +6,10 @@
 __all__ = []
 
 # %% ../nbs/base/parts.ipynb #5d7423e7
+import dis
 import inspect
 import sys
-from collections.abc import Generator, Mapping
+from collections.abc import Generator, Iterable, Mapping
 from contextlib import contextmanager, suppress
 from functools import partial, partialmethod
 from pathlib import Path
@@ -50,13 +51,25 @@ def _arguments(field: str, part: Any) -> dict[str, Any]:
     return {}
 
 
+def _accessed(functions: Iterable[Any], how: str) -> set[str]:
+    "The attributes that functions access with the instruction LOAD_ATTR or STORE_ATTR."
+    steps = (step for one in functions if inspect.isfunction(one) for step in dis.get_instructions(inspect.unwrap(one)))
+    return {step.argval for step in steps if step.opname == how}
+
+
 def _attributes(part: Any) -> dict[str, Any]:
-    "The default of each annotated attribute of a class, except those that it inherits from a library."
+    "The default of each annotated attribute of a class, except a library's and those that `__init__` overwrites."
     if not isinstance(part, type):
         return {}
     classes = [part, *(base for base in part.__mro__[1:] if not _is_from_library(base))]
-    names = [name for kind in classes for name in inspect.get_annotations(kind) if not name.startswith("_")]
-    return {name: getattr(part, name, None) for name in names}
+    constructors = [vars(kind).get("__init__") for kind in classes]
+    overwritten = _accessed(constructors, "STORE_ATTR") - _accessed(constructors, "LOAD_ATTR")
+    types = {name: hint for kind in classes for name, hint in inspect.get_annotations(kind).items()}
+    assigned = _accessed((member for kind in part.__mro__ for member in vars(kind).values()), "STORE_ATTR")
+    read = _accessed((member for kind in classes for member in vars(kind).values()), "LOAD_ATTR")
+    required = {name for name in read - assigned if types.get(name) in (float, int, bool, str)}
+    names = [name for name in types if not name.startswith("_") and name not in overwritten]
+    return {name: getattr(part, name, inspect.Parameter.empty if name in required else None) for name in names}
 
 # %% ../nbs/base/parts.ipynb #1728924c
 def with_params(cfg: DataConfig | TrainConfig, field: str, part: Any) -> Any:
@@ -80,7 +93,7 @@ def load_part(cfg: DataConfig | TrainConfig, field: str) -> Any:  # raises UserE
 # %% ../nbs/base/parts.ipynb #a1e4ff56
 def _unknown(half: str, name: str, defaults: Mapping[str, Any], keys: Mapping[str, Any]) -> UserError:
     remedy = f"choose from {', '.join(defaults)}" if defaults else "add it to a custom part as a keyword argument"
-    remedy += f", or set {half}.{name}" * (name in keys)
+    remedy += f", or set {half}.{name}" * (name in keys and name not in ("momentum", "beta2", "label_smoothing"))
     return UserError(f"no custom part takes {half}.params.{name}; {remedy}.")
 
 
@@ -89,8 +102,8 @@ def check_params(cfg: DataConfig | TrainConfig) -> None:
     half, defaults = "data" if isinstance(cfg, DataConfig) else "train", {}
     for field, name in cfg.own_parts.items():
         part = find(PARTS[field], name, {})
-        arguments = _arguments(field, part)
-        defaults |= _attributes(part) | arguments
+        arguments = _attributes(part) | _arguments(field, part)
+        defaults |= arguments
         if field in ("strategy", "wire"):  # the other parts are called before training, which shows this
             for needed in (key for key in arguments if arguments[key] is inspect.Parameter.empty):
                 if needed not in cfg.params:

@@ -52,6 +52,7 @@ class CustomParts(unittest.TestCase):
         self.assertEqual(configure("data.toml", "train.toml", by_papermill)[0].hash, cfg.hash)
         Path("sweep.toml").write_text('data=["data.toml"]\ntrain=["train.toml"]\n[set]\n"data.params.first"=[0, 1]')
         self.assertEqual([one.data.params["first"] for one in load_sweep("sweep.toml").configs], [0, 1])
+        self.assertEqual(*(configured(params={"power": one}).hash for one in (1, 1.0)))
         self.assertEqual(Config(data={"test": True}).hash, "932ab5d89c22")  # of the defaults in 0.6.0
 
     def test_model_topology_and_compression_take_values(self):
@@ -95,6 +96,8 @@ class CustomParts(unittest.TestCase):
         for sentence, cfg in cases:
             with self.subTest(sentence), self.assertRaisesRegex(UserError, sentence):
                 plan(cfg, 1, 1)
+        with self.assertRaisesRegex(ValueError, "set params.momentum"):
+            configured(optimizer="torch.optim:SGD", momentum=0.8)
         for sets in (["train.loss=focal"], ["train.params.x=nan"], ["train.loss=a.py:f", "train.logit_adjustment=1"]):
             with self.assertRaises(UserError):
                 load_config(overrides=sets)

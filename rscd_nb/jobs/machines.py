@@ -12,7 +12,7 @@ from pathlib import Path
 
 from loguru import logger
 
-from ..config import Config, TrainConfig
+from ..config import PARTS, Config, TrainConfig, last_name
 from ..core import UserError
 from ..data.pipeline import read_dataset
 from ..distributed.comm.process_group import check_device
@@ -35,6 +35,7 @@ def spec_of_training(
     check_device(cfg.train.device)
     halves = cfg.model_dump(mode="json")
     settings = {f"{half}.{key}": str(value) for half in halves for key, value in halves[half].items()}
+    settings |= {PARTS[field]: last_name(name) for field, name in cfg.own_parts.items()}  # workers compare the code
     for place in ("data.root", "data.preload"):
         del settings[place]
     alike = {"the command": "train", **versions(), **settings}

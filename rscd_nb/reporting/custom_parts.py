@@ -24,8 +24,14 @@ _TOKEN = re.compile(r"\$\$([^$]+)\$\$|\$(?! )([^$]+)(?<! )\$(?!\d)|(`+[^`\n<]+`+
 
 def _formula(latex: str) -> str:
     r"LaTeX that Markdown leaves alone. In a docstring that is not raw, Python has turned `\beta` into a backspace."
-    latex = re.sub(r"[\a\b\f\r\v]|(?<![\n\t])\t|\n(?=abla|u\b|eq\b)", lambda found: _ESCAPES[found[0]], latex)
-    return " ".join(re.sub(r"\\.|[<>*]", lambda found: _SPELLED.get(found[0], found[0]), latex).split())
+    latex = re.sub(
+        r"[\a\b\f\r\v]|(?<![\n\t])\t|\n(?=(abla|u|e[gq]?|ot|otin)(?![a-z]))", lambda found: _ESCAPES[found[0]], latex
+    )
+    return " ".join(
+        re.sub(
+            r"\\operatorname\*|\{[a-z]+\*\}|\\.|[<>*]", lambda found: _SPELLED.get(found[0], found[0]), latex
+        ).split()
+    )
 
 
 def _token(found: re.Match) -> str:

@@ -125,18 +125,22 @@ def _dataset_text(name: str, run: Run) -> str:
 
 def _shards_text(rows: Sequence[Row]) -> str:
     "Which of some non-IID splits have very unequal shards, and which are the same in all seeds."
-    unequal, fixed = [], []
+    unequal, fixed, partial = [], [], []
     for same in grouped(rows, lambda row: row.factors["split"]):
         name, runs = plain(same[0].factors["split"]), [run for row in same for run in row.runs]
         known = [counts for run in runs if (counts := worker_counts(run)) is not None]
         if (ratio := max((counts.sum(1).max() / counts.sum(1).min() for counts in known), default=1)) >= 2:
             unequal.append(f"{brief(ratio)} times as large as the smallest with {name}")
+        data = runs[0].record["data"]
+        if (held := np.sum(data.get("worker_counts", 0))) and held != (total := sum(data["counts"]["train"])):
+            partial.append(f"With {name}, the shards hold {held:,} images, and an epoch still draws about {total:,}.")
         is_one = len({seeds_of(run)[1] for run in runs}) == 1 or len({counts.tobytes() for counts in known}) == 1
         fixed += [name] * (is_one and any(len(row.runs) > 1 for row in same))
     return paragraph(
         f"The shards are very unequal: the largest is up to {listed(unequal)}." * bool(unequal),
         f"With {listed(fixed)}, all seeds share one split, so they do not show the variation between splits."
         * bool(fixed),
+        *partial,
     )
 
 

@@ -199,6 +199,6 @@ def further_scores(rows: Sequence[Row]) -> Iterator[Block]:
         columns[_PERCENTAGES.get(name, plain(name))] = texts
     kinds = ["the scores on the test set"] * ("test_top1" in names)
     kinds += ["the custom metrics"] * bool(names.keys() - _PERCENTAGES.keys())
-    kinds += ["the mean per-class accuracy, because the classes are unbalanced"] * ("per_class" in names)
+    kinds += ["the mean per-class accuracy (the classes are unbalanced)"] * ("per_class" in names)
     yield f"@tbl-scores gives {listed(kinds)}."
     yield Table(pd.DataFrame(columns), "scores", "Further scores of the final models, summarized as in @tbl-results.")

@@ -97,7 +97,7 @@ def _optimizer(rows: Sequence[Row]) -> str:
 
 
 def _optimizer_text(rows: Sequence[Row]) -> str:
-    optimizers = [_optimizer(some) for some in grouped(rows, lambda row: row.factors["optimizer"])]
+    optimizers = dict.fromkeys(map(_optimizer, grouped(rows, lambda row: row.factors["optimizer"])))
     precisions = {"fp32": "float32", "bf16": "bfloat16 mixed precision", "fp16": "float16 mixed precision"}
     return paragraph(
         f"The optimizer is {' or '.join(optimizers)}, with a global batch size of {either(rows, 'batch_size')}.",

@@ -22,7 +22,7 @@ from torch import Tensor, nn
 from ..algorithms.registry import check_strategy
 from ..algorithms.simulate import check_memory, free_memory
 from ..cells import is_from_cell
-from ..config import Config, TrainConfig
+from ..config import Config, TrainConfig, last_name
 from ..core import UserError, check_folder, is_own
 from ..data.archives import archives_in
 from ..data.dataset import RoadData, Split
@@ -248,9 +248,8 @@ def check_ranks_agree(cfg: Config, data: RoadData, shards: Sequence[np.ndarray] 
         if words := changes_in_words(edits[0], theirs):
             raise UserError(f"workers 0 and {rank} differ in {words}; export the same code on every node.")
     files = [path.read_bytes().hex() for name, path in code_files(cfg).items() if not is_from_cell(f"{name}:")]
-    mine = hashlib.sha256(
-        json.dumps([data.digest, cfg.data.test, cfg.train.model_dump(mode="json"), files]).encode()
-    ).hexdigest()
+    settings = cfg.train.model_dump(mode="json") | {field: last_name(name) for field, name in cfg.own_parts.items()}
+    mine = hashlib.sha256(json.dumps([data.digest, cfg.data.test, settings, files]).encode()).hexdigest()
     digests = [None] * dist.get_world_size()
     dist.all_gather_object(digests, mine)
     if len(set(digests)) > 1:

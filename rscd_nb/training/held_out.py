@@ -20,6 +20,7 @@ from ..data.dataset import RoadData
 from ..data.loader import eval_loader
 from ..distributed.comm.process_group import World, gather, raise_on_all_ranks
 from .checks import read_test_split
+from .metrics import storable
 from .run import Run
 from .track import check_numbers
 
@@ -46,7 +47,8 @@ def with_test_scores(
     logger.info(f"scoring {len(split):,} test images")
     positions, size = np.arange(len(split))[world.rank :: world.size], cfg.train.batch_size // record["world_size"]
     loader = eval_loader(cfg, split, positions, max(1, size), world.device, gather(upright)[0])
-    scores = {name.removeprefix("val_"): value for name, value in evaluate(model, loader, len(data.classes)).items()}
+    found = storable(evaluate(model, loader, len(data.classes)))
+    scores = {name.removeprefix("val_"): value for name, value in found.items()}
     check_numbers(cfg.train.name, record["steps"], **scores)
     logger.info("test set: loss {loss:.3f}, top-1 {top1:.2f} %, top-5 {top5:.2f} %", **scores)
     return record | {"test": scores}

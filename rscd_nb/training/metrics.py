@@ -6,6 +6,7 @@
 __all__ = []
 
 # %% ../../nbs/training/metrics.ipynb #c6ac7309
+import math
 from pathlib import Path
 
 from ..core import read_jsonl
@@ -47,6 +48,12 @@ def is_data_bound(
 # %% ../../nbs/training/metrics.ipynb #d727e15d
 _BUILT_IN = {"top1", "top5", "val_loss", "val_images", "train_loss", "consensus", "epoch", "step", "lr"}
 _BUILT_IN |= {"train_seconds", "images_per_s", "bytes_sent"}
+
+
+def storable(scores: dict) -> dict:
+    "Scores as JSON can hold them: without NumPy's types, and with None for a user's metric that is undefined."
+    plain = {name: value.tolist() if hasattr(value, "tolist") else value for name, value in scores.items()}
+    return plain | {name: None for name, value in own_metrics(plain).items() if not math.isfinite(value)}
 
 
 def own_metrics(scores: dict) -> dict[str, float]:

@@ -12,9 +12,11 @@ import re
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
+from copy import copy as shallow_copy
 from functools import partial
 from importlib.util import cache_from_source
 from pathlib import Path
+from typing import TypeGuard
 
 from loguru import logger
 
@@ -92,6 +94,25 @@ def _parsed(source: bytes) -> ast.Module:
     return ast.parse(source)
 
 
+_LIBRARIES = {*sys.stdlib_module_names, "numpy", "scipy", "torch", "torchvision", "rscd_nb"}  # import without effects
+
+
+def _is_library_import(node: ast.stmt) -> TypeGuard[ast.Import | ast.ImportFrom]:
+    if isinstance(node, ast.ImportFrom):
+        return not node.level and str(node.module).partition(".")[0] in _LIBRARIES and node.names[0].name != "*"
+    return isinstance(node, ast.Import) and all(one.name.partition(".")[0] in _LIBRARIES for one in node.names)
+
+
+def _without_unused_imports(body: list[ast.stmt], words: set[str]) -> Iterator[ast.stmt]:
+    "The statements of a module, without the names from libraries that are not among `words`."
+    for node in map(shallow_copy, body):
+        if _is_library_import(node):
+            node.names = [one for one in node.names if (one.asname or one.name).partition(".")[0] in words]
+            if not node.names:
+                continue
+        yield node
+
+
 def _has_changed(copy: Path, new: bytes) -> bool:
     "Whether a file differs from the run's copy in a way that can change the result."
     if not copy.is_file() or (old := copy.read_bytes()) == new or is_from_cell(f"{copy.name}:"):  # named by its code
@@ -102,6 +123,7 @@ def _has_changed(copy: Path, new: bytes) -> bool:
         return True
     words = set(re.findall(r"\w+", ast.unparse(before)))
     now.body = [s for s in now.body if not isinstance(s, (ast.FunctionDef, ast.ClassDef)) or s.name in words]
+    now.body = [*_without_unused_imports(now.body, words)]
     return ast.dump(before) != ast.dump(now)
 
 
@@ -132,7 +154,8 @@ def _used_code(modules: dict[str, ast.Module], names: set[str]) -> dict[str, str
     def is_used(node: ast.stmt) -> bool:
         return not isinstance(node, (ast.FunctionDef, ast.ClassDef)) or bool(node.decorator_list) or node.name in names
 
-    code = {name: "\n".join(map(ast.unparse, filter(is_used, module.body))) for name, module in modules.items()}
+    bodies = {name: _without_unused_imports(module.body, names) for name, module in modules.items()}
+    code = {name: "\n".join(map(ast.unparse, filter(is_used, body))) for name, body in bodies.items()}
     words = set(re.findall(r"\w+", "\n".join(code.values())))
     return code if words <= names else _used_code(modules, names | words)
 

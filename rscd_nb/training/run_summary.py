@@ -44,6 +44,8 @@ def log_plan(cfg: Config, checked: Plan, world: World) -> None:
         f"{cfg.data.name}: {n} training and {len(checked.data.val)} validation images, "
         f"{len(checked.data.classes)} classes, {checked.split}{spread}"
     )
+    if "optimizer" in t.own_parts and t.beta2 != type(t).model_fields["beta2"].default:  # most training files set it
+        logger.warning("train.beta2 does not reach a custom optimizer; give it its values in train.params")
     holders = np.bincount(np.concatenate(checked.shards), minlength=n)
     if (holders != 1).any():
         logger.warning(f"the partition leaves out {(holders == 0).sum()} images, and repeats {(holders > 1).sum()}")

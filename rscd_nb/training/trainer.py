@@ -27,7 +27,7 @@ from ..released import moved_method
 from .batch_split import images_of_workers, of_machines
 from .checkpoint import drop_checkpoints, save_model
 from .loaders import Loaders, gather_bad_images, local_shards, make_loaders
-from .metrics import is_data_bound
+from .metrics import is_data_bound, storable
 from .outliers import gather_outliers
 from .own_files import file_digests
 from .progress import is_batchnorm_fixed
@@ -166,7 +166,7 @@ class Trainer:
         progress = self.progress
         seconds = None if self.cfg.simulate else progress.train_seconds + progress.seconds
         epoch = progress.epochs + (round(progress.batches / run.plan.steps_per_epoch, 3) if progress.batches else 0)
-        line = dict(epoch=epoch, step=parallel.steps, train_seconds=seconds, **metrics)
+        line = dict(epoch=epoch, step=parallel.steps, train_seconds=seconds, **storable(metrics))
         line |= dict(consensus=parallel.consensus_distance(), lr=parallel.lr, bytes_sent=round(parallel.bytes_sent))
         self.history.append(line)
         self._scored = model
