@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pandas as pd
 
-from rscd_nb.analysis.road_surfaces import STREAM
+from rscd_nb.analysis.road_surfaces import ALLREDUCE
 from rscd_nb.analysis.statistics import time_to_target
 
 # %% ../../nbs/analysis/stream_race.ipynb #63195e46
@@ -29,14 +29,15 @@ def steps_alone(
 # %% ../../nbs/analysis/stream_race.ipynb #17a788c4
 def speedups(
     losses: pd.DataFrame,  # a row per training: task, method, machines, steps, seed, loss
-    step_times: pd.DataFrame,  # a row per number of machines: seconds per step `alone` and `streaming`
+    step_times: pd.DataFrame,  # a row per stream and number of machines: seconds per step `alone` and `streaming`
 ) -> pd.DataFrame:  # the trainings on several machines, with the column speedup
     "One machine's time to each training's final loss, over that training's time."
-    losses, timed = losses[losses["seed"] > 0], step_times.set_index("machines")
+    losses, timed = losses[losses["seed"] > 0], step_times.set_index(["method", "machines"])
     alone = losses[losses["machines"] == 1].set_index(["task", "seed", "steps"])["loss"].sort_index()
     runs = losses[losses["machines"] > 1]
     needed = [steps_alone(alone[task, seed], loss) for task, seed, loss in runs[["task", "seed", "loss"]].to_numpy()]
-    slowdown = runs["machines"].map(timed["streaming"] / timed["alone"]).where(runs["method"] == STREAM, 1.0)
+    slowdowns = (timed["streaming"] / timed["alone"]).to_dict()
+    slowdown = [1.0 if key[0] == ALLREDUCE else slowdowns[key] for key in zip(runs["method"], runs["machines"])]
     return runs.assign(speedup=needed / (runs["steps"] * slowdown))
 
 # %% ../../nbs/analysis/stream_race.ipynb #56e18504
