@@ -32,7 +32,7 @@ class OldDriver(unittest.TestCase):
 
     def test_what_needs_no_gpu_works(self):
         self.assertIn("the driver supports only CUDA 12.4", self.rscd("env"))
-        self.rscd(f"{TRAIN} --set train.epochs=1")
+        self.assertNotIn("CUDA initialization", self.rscd(f"{TRAIN} --set train.epochs=1"))
         self.rscd("report")
         self.assertTrue((self.top / "runs/report/figures/mistakes.png").is_file())
 

@@ -16,6 +16,7 @@ import platform
 import re
 import threading
 import time
+import warnings
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
@@ -58,6 +59,8 @@ def pick_device(
         raise UserError(
             "train.device is 'cuda' but torch sees no GPU; set train.device=auto or check the driver with nvidia-smi."
         )
+    if device == "cpu" or os.environ.get("CUDA_VISIBLE_DEVICES") == "":  # autograd looks for GPUs anyway
+        warnings.filterwarnings("ignore", "CUDA initialization")
     if device == "cpu" or gpus == 0:
         return torch.device("cpu")
     return torch.device("cuda", local_rank % gpus)
