@@ -141,4 +141,4 @@ class Source(unittest.TestCase):
         """The mock GPU enters no branch that asks for CUDA."""
         files = [path for folder in ("distributed", "launcher", "scripts") for path in (PACKAGE / folder).rglob("*.py")]
         asking = {path.stem for path in files if any(map(asks_for_cuda, ast.walk(ast.parse(path.read_bytes()))))}
-        self.assertEqual(asking, {"devices", "process_group"})  # the second chooses a configured run's GPU
+        self.assertEqual(asking, {"devices", "process_group", "gpu_check"})  # the last two choose and check a GPU

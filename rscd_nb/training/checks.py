@@ -8,6 +8,7 @@ __all__ = ['check_batch', 'check_training', 'check_shapes', 'Plan', 'plan', 'mak
 # %% ../../nbs/training/checks.ipynb #a8f8852a
 import hashlib
 import json
+import warnings
 import zlib
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -88,6 +89,7 @@ def _empty_pass(
 
 def _unused_parameters(model: nn.Module, batch: Tensor, out: Tensor) -> list[str]:
     "Names of trainable parameters that get no gradient: DDP would wait for it, and decent-dp has no bucket for them."
+    warnings.filterwarnings("ignore", "CUDA initialization")  # from autograd; an unusable GPU has its own message
     for _ in range(20):  # gradients add up: a part that is left out at random has its turn
         try:
             out.sum().backward()

@@ -21,7 +21,7 @@ from typing import TypeGuard
 from loguru import logger
 
 from ..cells import is_from_cell
-from ..config import PARTS, Config, TrainConfig
+from ..config import PARTS, Config
 from ..core import expand, is_installed, package_of, write_atomic, writing
 from ..exports import is_added
 from ..models.weights import find_weights
