@@ -181,7 +181,7 @@ def add_pages(tree: Path) -> None:
 def manual() -> list[str]:
     """The pages of docs/: the study, then the others in the order of README's table."""
     text = (ROOT / "README.md").read_text()
-    rows = re.findall(r"^\| \[[^\]]+\]\((docs/\w+\.md)\)", text, re.M)
+    rows = re.findall(r"\]\((docs/\w+\.md)\)", text.rpartition("\n## Pages\n")[2])
     there = {f"docs/{path.name}" for path in (ROOT / "docs").glob("*.md")}
     return [name for name in dict.fromkeys([STUDY, *rows, *sorted(there)]) if name in there]
 

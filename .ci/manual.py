@@ -28,6 +28,7 @@ from rscd_nb.core import UserError, rate_name  # noqa: E402
 
 PAGES = (*sorted((ROOT / "docs").glob("*.md")), ROOT / "reports/records/bench/README.md")
 COMMANDS = typer.main.get_command(app)
+USERS_BENCHES = ("rscd bench network", "rscd bench cluster")  # the others leave their options to --help
 UsageError: Any = typer.BadParameter.__bases__[0]  # of the click that typer brings
 
 
@@ -86,8 +87,10 @@ def parameter_line(parameter: Any) -> str:
     return f"- {name}: {said}{note}"
 
 
-def option_lines(command: Any) -> dict[str, Any]:
+def option_lines(name: str, command: Any) -> dict[str, Any]:
     """A command's arguments and options, by their items in a list."""
+    if name.startswith("rscd bench ") and name not in USERS_BENCHES:
+        return {}
     return {parameter_line(parameter): parameter for parameter in command.params if parameter.name != "help"}
 
 
@@ -95,8 +98,9 @@ def command_text(name: str, command: Any, common: Sequence[str]) -> str:
     """A command's section, which only names the common options."""
     said, *examples = re.split(r"\n*\s*\bExamples?:\s*", inspect.cleandoc(command.help or ""), maxsplit=1)
     lines = [line.strip() for line in "".join(examples).splitlines() if line.strip()]
-    options = [line for line in option_lines(command) if line not in common]
-    if shared := [code(parameter.opts[0]) for line, parameter in option_lines(command).items() if line in common]:
+    parameters = option_lines(name, command)
+    options = [line for line in parameters if line not in common]
+    if shared := [code(parameter.opts[0]) for line, parameter in parameters.items() if line in common]:
         options.append(f"- [Common](#common-options): {', '.join(shared)}.")
     example = "```sh\n" + "\n".join(lines) + "\n```" if lines else ""
     return "\n\n".join(filter(None, [f"## {name}", " ".join(said.split()), example, "\n".join(options)]))
@@ -106,7 +110,7 @@ def commands() -> str:
     """All commands, after a line of links to them. An option that three of them share is described once."""
     found = dict(walk(COMMANDS, "rscd"))
     links = ", ".join(f"[{name.removeprefix('rscd ')}](#{name.replace(' ', '-')})" for name in found)
-    counts = Counter(line for command in found.values() for line in option_lines(command))
+    counts = Counter(line for name, command in found.items() for line in option_lines(name, command))
     common = [line for line, count in counts.items() if count >= 3 and line.startswith("- `--")]
     sections = [command_text(name, command, common) for name, command in found.items()]
     return "\n\n".join([f"Commands: {links}.", *sections, "## Common options", "\n".join(common)])
@@ -172,32 +176,7 @@ def keys(half: type[BaseModel], subject: str = "") -> str:
     )
 
 
-def files_of(folder: str) -> str:
-    """The files of a folder of config/, with what their first comment says."""
-    rows = []
-    for path in sorted((ROOT / "config" / folder).glob("*.toml")):
-        first = path.read_text().partition("\n")[0]
-        said = (
-            re.split(r"(?<=\w\w)[.:;] ", first.removeprefix("# ") + " ")[0].strip().rstrip(".")
-            if first.startswith("# ")
-            else ""
-        )
-        rows.append((f"[`{path.name}`](../config/{folder}/{path.name})", said))
-    return table(("file", "description"), rows)
-
-
-# Cluster and benchmarks
-
-
-def scripts() -> str:
-    """The Slurm scripts by what they ask for."""
-    rows = []
-    for path in sorted((ROOT / "slurm").glob("*.sh")):
-        asks = dict(re.findall(r"^#SBATCH --([a-z-]+)=(\S+)", path.read_text(), re.M))
-        if "nodes" in asks:
-            gpus = asks.get("gpus-per-node", "none").replace(":", " × ")
-            rows.append((code(f"slurm/{path.name}"), asks["nodes"], asks["ntasks-per-node"], gpus, asks["time"]))
-    return table(("script", "nodes", "workers per node", "GPUs per node", "time limit"), rows)
+# Benchmarks
 
 
 def bench_records() -> dict[str, dict[str, Any]]:
@@ -231,24 +210,10 @@ def benches() -> str:
     return "\n\n".join("\n".join([about, "", "```sh", *lines, "```"]) for about, lines in by_machine.items())
 
 
-# Makefile
-
-
-def targets() -> str:
-    """The Makefile's targets."""
-    found = re.findall(r"^([a-z-]+):.*## (.*)$", (ROOT / "Makefile").read_text(), re.M)
-    return table(("target", "description"), [(f"`make {name}`", said) for name, said in found])
-
-
 PARTS: dict[str, Callable[[], str]] = {
     "commands": commands,
-    "targets": targets,
     "data keys": lambda: keys(DataConfig),
     "train keys": lambda: keys(TrainConfig),
-    "train files": lambda: files_of("train"),
-    "method files": lambda: files_of("train/methods"),
-    "data files": lambda: files_of("data"),
-    "scripts": scripts,
     "benches": benches,
 }
 PART = re.compile(r"(<!-- generated: ([\w ]+) -->\n).*?(<!-- end -->)", re.S)

@@ -257,7 +257,7 @@ def command(
     mixing: Annotated[int, typer.Option(help="Gossip rounds without training.", min=1)] = 500,
     out: Out = Path("runs/bench"),
 ):
-    """Measure every compression format except topk on a model in training: bits per weight, error, drift of the average, consensus distance.
+    """Measure every compression format except topk and sparse on a model in training: bits per weight, error, drift of the average, consensus distance.
 
     Example: rscd bench wires --mixing 100
     """
