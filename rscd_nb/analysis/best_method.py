@@ -14,9 +14,9 @@ import pandas as pd
 
 from .compare import outcomes, times_to
 from .number_format import brief, plain, points, to_unit
-from .runs import Run, sharing_a_machine
+from .runs import Run, sharing_a_machine, table_names
 from .statistics import FEWEST
-from ..methods import display_names
+from ..methods import in_words
 
 # %% ../../nbs/analysis/best_method.ipynb #f894df4e
 ENOUGH = 0.95  # of All-Reduce's final top-1, rounded down to a whole percent
@@ -47,7 +47,8 @@ def best_method(
 ) -> Best:
     "The best method, and its lead."
     rows = outcomes(runs).set_index("method", drop=False)
-    rows["label"] = rows["method"].map(display_names(rows["method"]))
+    rules = {in_words(run.rule): run.rule for run in runs}  # `outcomes` may add differences to a key, in parentheses
+    rows["label"] = rows["method"].map(table_names({key: rules[key.partition(" (")[0]] for key in rows["method"]}))
     reference = rows["top1"].get("All-Reduce", rows["top1"].max())
     target = math.floor(ENOUGH * reference)
     seconds = _seconds_to(runs, target)

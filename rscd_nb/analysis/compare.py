@@ -13,12 +13,10 @@ from dataclasses import dataclass
 import numpy as np
 import pandas as pd
 
-from .factors import grouped
-from .runs import Run, Setting, settings
+from .runs import Run, Setting, grouped, repetitions, settings, top1_gains
 from rscd_nb.analysis.statistics import (
     best_learning_rate,
     interval,
-    paired_differences,
     rates_run_with,
     shared_seeds,
     time_to_target,
@@ -50,25 +48,24 @@ class Method:
         return best_learning_rate(self.top1, self.choosing, is_reference)
 
     @property
-    def judged(self) -> dict[int, float]:  # seed -> percent
-        "Top-1 at the end, at the best rate, of runs that had no part in choosing it, or of all if there are none."
-        ends = self.top1[self.best]
+    def judged(self) -> dict[int, Run]:  # by seed
+        "The runs at the best rate that had no part in choosing it, or all if there are none."
+        runs = {run.seed: run for run in self.rates[self.best]}
         if not self.crossed:
-            return {seed: top1 for seed, top1 in ends.items() if seed not in self.choosing} or ends
+            return {seed: run for seed, run in runs.items() if seed not in self.choosing} or runs
         if len(self.choosing) < 2:
-            return ends
+            return runs
         others_choose = {seed: best_learning_rate(self.top1, self.choosing - {seed}) for seed in self.choosing}
-        return {seed: self.top1[rate][seed] for seed, rate in others_choose.items()}
+        return {seed: run for seed, rate in others_choose.items() for run in self.rates[rate] if run.seed == seed}
 
 
 def _by_rule(runs: Sequence[Run]) -> list[Method]:
     "Runs by all settings but the learning rate, All-Reduce first."
-    found: dict[str, dict[float, list[Run]]] = {}
-    for run in sorted(runs, key=lambda r: (*plot_order(r.rule), in_words(r.rule), r.rule["lr"], r.seed)):
-        key = json.dumps(run.rule | {"lr": None}, sort_keys=True)
-        found.setdefault(key, {}).setdefault(run.rule["lr"], []).append(run)
-    firsts = {key: next(iter(rates.values()))[0].rule for key, rates in found.items()}
-    return [Method(in_words(rule), rule["strategy"], found[key]) for key, rule in firsts.items()]
+    ordered, methods = sorted(runs, key=lambda r: (*plot_order(r.rule), in_words(r.rule), r.rule["lr"], r.seed)), []
+    for group in grouped(ordered, lambda run: json.dumps(run.rule | {"lr": None}, sort_keys=True)):
+        rates = {same[0].rule["lr"]: repetitions(same) for same in grouped(group, lambda run: run.rule["lr"])}
+        methods.append(Method(in_words(group[0].rule), group[0].rule["strategy"], rates))
+    return methods
 
 
 def _with_all(method: Method, seeds: frozenset[int]) -> dict[float, list[Run]]:
@@ -123,7 +120,7 @@ def _by_name(methods: Sequence[Method]) -> dict[str, Method]:
     "Of methods with one name, the one with most seeds, or else the most accurate, keeps it; others add what differs."
     named = {}
     for namesakes in grouped(sorted(methods, key=lambda method: len(method.judged)), lambda method: method.name):
-        first = max(namesakes, key=lambda method: (len(method.judged), sum(method.judged.values())))
+        first = max(namesakes, key=lambda one: (len(one.judged), sum(run.top1 for run in one.judged.values())))
         for method in namesakes:
             rule, other = (one.rates[one.best][0].rule for one in (method, first))
             differences = ", ".join(f"{key} {rule[key]}" for key in rule if rule[key] != other[key])
@@ -139,12 +136,12 @@ def outcomes(
     for group in settings(runs).values():
         judged = {name: (one.judged, one.rates[one.best]) for name, one in _by_name(methods_of(group)).items()}
         reference, _ = judged.get("All-Reduce", ({}, []))
-        for name, (top1, members) in judged.items():
-            if not top1:
+        for name, (by_seed, members) in judged.items():
+            if not (top1 := [run.top1 for run in by_seed.values()]):
                 continue
-            gains = [*paired_differences(reference, top1).values()]
+            gains = top1_gains(by_seed.values(), reference.values())
             gain, margin = interval(gains) if gains else (np.nan, np.nan)
-            ends = {"method": name, "seeds": len(top1), "top1": float(np.mean([*top1.values()]))}
+            ends = {"method": name, "seeds": len(top1), "top1": float(np.mean(top1))}
             compared = {"gain": gain, "margin": margin, "gains": tuple(gains)}
             rows.append(_conditions(group[0].setting) | ends | compared | {"seconds": _training_seconds(members)})
     return pd.DataFrame(rows)

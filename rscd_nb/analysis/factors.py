@@ -11,13 +11,13 @@ import re
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from itertools import product
-from typing import Any, TypeVar
+from typing import Any
 
 from .number_format import counted
-from .runs import Run
+from .runs import Run, grouped, repetitions, table_names
 from ..config import OWN, TrainConfig, last_name
 from ..core import parse_network, rate_name
-from ..methods import display_names, in_words, plot_order
+from ..methods import in_words, plot_order
 
 # %% ../../nbs/analysis/factors.ipynb #f3d2a885
 CONDITION = ("dataset", "model", "weights", "width", "depth", "crop", "workers", "batch_size", "length", "split")
@@ -35,12 +35,6 @@ BOOKKEEPING = (
 )
 
 Factors = dict[str, Any]
-Seeds = tuple[int, int]  # of the training and of the split
-
-
-def seeds_of(run: Run) -> Seeds:
-    "The seeds in which repetitions differ."
-    return run.seed, run.record["seeds"]["partition"]
 
 # %% ../../nbs/analysis/factors.ipynb #fa3e604b
 def _nodes(run: Run) -> str:
@@ -140,17 +134,6 @@ def described(factors: Factors, keys: Iterable[str]) -> str:
     return ", ".join(filter(None, (phrase(key, factors[key]) for key in keys)))
 
 # %% ../../nbs/analysis/factors.ipynb #c976cba9
-Item = TypeVar("Item")
-
-
-def grouped(items: Iterable[Item], key: Callable[[Item], Any]) -> list[list[Item]]:
-    "Items with equal keys, in the order of their first appearance."
-    groups: dict[Any, list[Item]] = {}
-    for item in items:
-        groups.setdefault(key(item), []).append(item)
-    return [*groups.values()]
-
-
 def values_of(factors: Factors, keys: Iterable[str]) -> tuple:
     "The values of some factors."
     return tuple(factors[key] for key in keys)
@@ -162,22 +145,17 @@ def method_keys(factors: Factors) -> list[str]:
     return [key for key in keys if key not in (*CONDITION, *HARDWARE, *BOOKKEEPING)]
 
 # %% ../../nbs/analysis/factors.ipynb #9f7d46ff
-def _method_name(name: str, factors: Factors) -> str:
-    is_stream = factors["sync_every"] == "auto" or factors["overlap"] > 0 or factors["wire"] == "sparse"
-    return f"streaming {name}" if is_stream and factors["strategy"] == "gossip" else name
-
-
 def _method_labels(rows: Sequence[Factors]) -> dict[int, str]:  # by the `id` of a row's factors
     "Each row's method, with the settings that tell it from other rows of that method in the same task."
     labels = {}
     for task in grouped(rows, lambda row: values_of(row, CONDITION[:-1])):
-        names = display_names(map(in_words, task))
+        names = table_names({in_words(row): row for row in task})
         for method in grouped(task, lambda row, names=names: names[in_words(row)]):
             name, keys = names[in_words(method[0])], _label_keys(method, method_keys(method[0]))
             for twins in grouped(method, lambda row, keys=keys: values_of(row, (*keys, "split", *HARDWARE))):
                 more = _label_keys(twins, BOOKKEEPING, most=0)
                 for row in twins:
-                    labels[id(row)] = ", ".join(filter(None, (_method_name(name, row), described(row, keys + more))))
+                    labels[id(row)] = ", ".join(filter(None, (name, described(row, keys + more))))
     return labels
 
 # %% ../../nbs/analysis/factors.ipynb #3756e90b
@@ -266,8 +244,8 @@ def rows_of(runs: Iterable[Run]) -> list[Row]:
     condition = dict.fromkeys(_label_keys(factors, CONDITION) + varying(factors, ["split"]))
     hardware, methods = _label_keys(factors, HARDWARE, most=0), _method_labels(factors)
     for own, group in zip(factors, groups):
-        repetitions = sorted((same[0] for same in grouped((run for _, run in group), seeds_of)), key=seeds_of)
-        rows.append(Row(repetitions, own, described(own, condition), described(own, hardware), methods[id(own)]))
+        members = repetitions(run for _, run in group)
+        rows.append(Row(members, own, described(own, condition), described(own, hardware), methods[id(own)]))
     return _in_reading_order(rows)
 
 # %% ../../nbs/analysis/factors.ipynb #04f2377e

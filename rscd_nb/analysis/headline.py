@@ -21,6 +21,7 @@ from rscd_nb.analysis.road_surfaces import (
     ONE,
     STREAM,
     condition_of,
+    gain_of,
     link_name,
     method_label,
     paired_table,
@@ -50,10 +51,9 @@ def resnet_scores(
     runs: list[Run],  # of any settings
 ) -> pd.DataFrame:  # a row per run; alpha is inf for an IID split, and gain is in points of top-1 above All-Reduce
     "Final accuracy of ResNet-50 on the pavements, without the runs that tuned it."
-    rows = [_row(run) for run in _resnet_runs(runs) if not run.record["arm"].startswith("tuning_")]
-    scores, pair = pd.DataFrame(rows), ["alpha", "seed"]
-    reference = scores[scores["label"] == ALLREDUCE].set_index(pair)["top1"].rename("reference")
-    return scores.assign(gain=scores["top1"] - scores.join(reference, on=pair)["reference"])
+    runs = [run for run in _resnet_runs(runs) if not run.record["arm"].startswith("tuning_")]
+    baseline = [run for run in runs if _row(run)["label"] == ALLREDUCE]
+    return pd.DataFrame([_row(run) | {"gain": gain_of(run, baseline)} for run in runs])
 
 # %% ../../nbs/analysis/headline.ipynb #e754ac68
 def rate_search(

@@ -17,8 +17,8 @@ import pandas as pd
 
 from ..algorithms.simulate import memory_needed
 from .number_format import points, speed_in_words, to_unit
-from .runs import Run
-from .statistics import FEWEST, interval, paired_differences
+from .runs import Run, paired, top1_gains
+from .statistics import FEWEST, interval
 from rscd_nb.analysis.training_time import (
     Arm,
     Clock,
@@ -54,8 +54,8 @@ def chance(
     "Times sooner that an arm may be by the luck of its seeds: the 95 % interval of the ratio of steps reaches so far."
     if arm.runs is base.runs:
         return 1.0
-    steps = [{run.seed: found for run in some.runs if (found := steps_to(run, top1))} for some in (base, arm)]
-    ratios = [math.log(steps[0][seed] / steps[1][seed]) for seed in steps[0].keys() & steps[1].keys()]
+    steps = [(steps_to(ours, top1), steps_to(theirs, top1)) for ours, theirs in paired(arm.runs, base.runs)]
+    ratios = [math.log(theirs / ours) for ours, theirs in steps if ours and theirs]
     return math.exp(interval(ratios)[1]) if len(ratios) >= FEWEST else LUCK
 
 
@@ -124,12 +124,6 @@ def changes(
     return [(0.0, stays), *found[::-1]]
 
 # %% ../../nbs/analysis/recommendation.ipynb #19fe3db0
-def _gains(base: Arm, arm: Arm) -> list[float]:
-    "Points of final top-1 over All-Reduce, for each seed that both have."
-    top1 = [{run.seed: run.top1 for run in some.runs} for some in (base, arm)]
-    return [*paired_differences(*top1).values()]
-
-
 def _reason(arms: list[Arm], best: Arm, times: dict[str, list[float | None]], top1: float) -> str:
     "The recommendation."
     seconds = {name: typical(found) for name, found in times.items()}
@@ -140,7 +134,7 @@ def _reason(arms: list[Arm], best: Arm, times: dict[str, list[float | None]], to
     elif rival is not best:
         said += f", {seconds[rival.name] / seconds[best.name]:.1f} times sooner than {rival.label}"
     said += ", and all replicas stay identical." if best.has_one_model else "."
-    if best.runs is not arms[0].runs and (gains := _gains(arms[0], best)):
+    if best.runs is not arms[0].runs and (gains := top1_gains(best.runs, arms[0].runs)):
         said += f" Its final top-1 accuracy differs from All-Reduce's by {points(*interval(gains))} points."
     first = min(arms, key=lambda arm: seconds[arm.name])
     if best.has_one_model and not first.has_one_model:
@@ -226,7 +220,7 @@ def _time_in_words(times: list[float | None]) -> str:
 
 def _row(arm: Arm, base: Arm, clock: Clock, times: list[float | None], machines: Machines) -> dict:
     "A row of the table."
-    gains, record = _gains(base, arm), arm.runs[0].record
+    gains, record = top1_gains(arm.runs, base.runs), arm.runs[0].record
     memory = _memory(json.dumps(record["config"]["train"]), record["world_size"], len(record["data"]["classes"]))
     sent = f"{record['bytes_sent'] / record['steps'] / 1e6:.2g}" if "bytes_sent" in record else "-"
     if arm.changed and (traffic := traffic_of(arm.rule)):

@@ -11,14 +11,14 @@ import math
 import pandas as pd
 
 from .number_format import points, with_margin
-from .runs import Run, Setting
+from .runs import MACHINES, STREAM, WORKERS, Run, grouped, method_name, seeds_of, top1_gains
 from .statistics import interval
 from ..benchmarks.cost import Link, Machines, resnet50_step_seconds
+from ..methods import METHODS
 
 # %% ../../nbs/analysis/road_surfaces.ipynb #7d53cb4a
-ALLREDUCE, HIERARCHICAL, DECENT = "All-Reduce", "hierarchical All-Reduce", "decent-dp"
-MACHINES, WORKERS = "gossip between machines", "gossip between workers"
-STREAM, DILOCO, ONE = "streaming gossip", "DiLoCo", "one machine"
+ALLREDUCE, HIERARCHICAL = METHODS["ddp"].label, METHODS["ddp-machines"].label
+DECENT, DILOCO, ONE = METHODS["decent-dp"].label, METHODS["diloco"].label, "one machine"
 LABELS = (ALLREDUCE, HIERARCHICAL, DECENT, MACHINES, WORKERS, DILOCO, STREAM, ONE)
 TIMED = {  # label by method of `rscd bench network`
     "compute only": "compute only",
@@ -33,14 +33,9 @@ TIMED = {  # label by method of `rscd bench network`
 
 # %% ../../nbs/analysis/road_surfaces.ipynb #8a8d357e
 def method_label(run: Run) -> str | None:
-    "Which of the study's methods a run uses, if any."
-    rule = run.rule
-    by_machines = rule["between"] == "machines"
-    if rule["strategy"] == "allreduce" and rule["sync_every"] == 1:
-        return HIERARCHICAL if by_machines else ALLREDUCE if rule["wire"] == "fp32" else None
-    if rule["strategy"] == "gossip":
-        return STREAM if rule["overlap"] or rule["sync_every"] == "auto" else MACHINES if by_machines else WORKERS
-    return {"decent-dp": DECENT, "diloco": DILOCO}.get(rule["strategy"])
+    "The name of a run's method, if the study has it. Its All-Reduce is uncompressed."
+    name = None if ":" in run.rule["strategy"] else method_name(run.rule)  # a user's class may have any name
+    return name if name in LABELS and (name != ALLREDUCE or run.rule["wire"] == "fp32") else None
 
 
 def condition_of(run: Run) -> tuple[float, bool]:
@@ -52,12 +47,9 @@ def condition_of(run: Run) -> tuple[float, bool]:
 
 def _largest_comparison(runs: list[Run], model: str) -> list[Run]:
     "The runs of a model that differ only in method, condition and seed, and include All-Reduce and another method."
-    groups: dict[Setting, list[Run]] = {}
-    for run in runs:
-        config = run.record["config"]
-        is_model = config["train"]["model"].rpartition(":")[2] == model
-        if is_model and run.setting.split.startswith(("IID", "Dirichlet(")) and method_label(run):
-            groups.setdefault(run.setting._replace(split="", partition_seed=0), []).append(run)
+    runs = [run for run in runs if run.record["config"]["train"]["model"].rpartition(":")[2] == model]
+    runs = [run for run in runs if run.setting.split.startswith(("IID", "Dirichlet(")) and method_label(run)]
+    groups = grouped(runs, lambda run: run.setting._replace(split="", partition_seed=0))
 
     def size(group: list[Run]) -> tuple[bool, int, int]:  # a trial that `max_steps` ends comes last
         return (
@@ -66,7 +58,7 @@ def _largest_comparison(runs: list[Run], model: str) -> list[Run]:
             len(group),
         )
 
-    return max((group for group in groups.values() if {*map(method_label, group)} > {ALLREDUCE}), key=size, default=[])
+    return max((group for group in groups if {*map(method_label, group)} > {ALLREDUCE}), key=size, default=[])
 
 # %% ../../nbs/analysis/road_surfaces.ipynb #ff01f915
 _TUNED = ("lr", "outer_lr", "outer_momentum")
@@ -84,40 +76,38 @@ def study_runs(
     model: str,  # such as resnet50
 ) -> list[Run]:  # empty unless All-Reduce can be compared with another method
     "The runs of the comparison, with one variant of each method."
-    group, rates = _largest_comparison(runs, model), {}
-    for run in group:
-        rates.setdefault((run.seed, condition_of(run), _variant(run, *_TUNED)), set()).add(_variant(run))
-    tuning = {seed for (seed, *_), tried in rates.items() if len(tried) > 1}
-    chosen = []
+    group, chosen = _largest_comparison(runs, model), []
+    trials = grouped(group, lambda run: (run.seed, condition_of(run), _variant(run, *_TUNED)))
+    tuning = {tried[0].seed for tried in trials if len({*map(_variant, tried)}) > 1}
     for label in LABELS:
-        mine, variants = [run for run in group if method_label(run) == label], {}
-        for run in [run for run in mine if run.seed not in tuning] or mine:
-            variants.setdefault(_variant(run), []).append(run)
-        chosen += max(variants.values(), key=lambda some: (len(some), sum(run.top1 for run in some)), default=[])
+        mine = [run for run in group if method_label(run) == label]
+        variants = grouped([run for run in mine if run.seed not in tuning] or mine, _variant)
+        chosen += max(variants, key=lambda some: (len(some), sum(run.top1 for run in some)), default=[])
     return chosen
 
 # %% ../../nbs/analysis/road_surfaces.ipynb #17f8cc9c
+def gain_of(
+    run: Run,
+    baseline: list[Run],  # All-Reduce in any conditions
+) -> float:  # nan without a partner
+    "Points of top-1 above the baseline's run of the same condition and seeds."
+    gains = top1_gains([run], [other for other in baseline if condition_of(other) == condition_of(run)])
+    return gains[0] if gains else math.nan
+
+
 def final_scores(
     runs: list[Run],  # of any settings
     model: str,  # such as resnet50
 ) -> pd.DataFrame:  # a row per run; alpha is inf for an IID split, and gain is in points of top-1 above All-Reduce
     "Final accuracy of the `study_runs`."
+    runs, rows = study_runs(runs, model), []
+    baseline = [run for run in runs if method_label(run) == ALLREDUCE]
     pair = ["alpha", "remedies", "seed", "partition_seed"]
-    rows = [
-        (
-            method_label(run),
-            *condition_of(run),
-            run.seed,
-            run.setting.partition_seed,
-            run.top1,
-            run.record["final"]["top5"],
-        )
-        for run in study_runs(runs, model)
-    ]
-    scores = pd.DataFrame(rows, columns=["label", *pair, "top1", "top5"]).drop_duplicates(["label", *pair])
-    reference = scores[scores["label"] == ALLREDUCE].set_index(pair)["top1"]
-    scores["gain"] = scores["top1"] - scores.join(reference.rename("reference"), on=pair)["reference"]
-    return scores.sort_values(pair, ignore_index=True)
+    for run in runs:
+        final = run.top1, run.record["final"]["top5"], gain_of(run, baseline)
+        rows.append((method_label(run), *condition_of(run), *seeds_of(run), *final))
+    scores = pd.DataFrame(rows, columns=["label", *pair, "top1", "top5", "gain"])
+    return scores.drop_duplicates(["label", *pair]).sort_values(pair, ignore_index=True)
 
 # %% ../../nbs/analysis/road_surfaces.ipynb #45eccb53
 def _condition_name(alpha: float, remedies: bool) -> str:

@@ -10,8 +10,8 @@ import math
 
 import pandas as pd
 
-from .runs import Run
-from ..methods import in_words, label_of
+from .runs import Run, table_names
+from ..methods import in_words
 from ..training.metrics import own_metrics
 
 # %% ../../nbs/analysis/spreadsheet.ipynb #c0b619eb
@@ -67,4 +67,5 @@ def runs_csv(
     table = runs_table(runs)
     if labels:
         table.insert(1, "row", table["run"].map({_as_text(run): _as_text(label) for run, label in labels.items()}))
-    return table.assign(method=table["method"].map(label_of), key=table["method"]).to_csv(index=False)
+    names = table_names({in_words(run.rule): run.rule for run in runs}, all_settings=True)
+    return table.assign(method=table["method"].map(names), key=table["method"]).to_csv(index=False)

@@ -17,13 +17,13 @@ import torch
 
 from ..algorithms.allreduce import powersgd_bytes, ring_factor
 from .compare import Method, methods_of
-from .runs import Run, settings
+from .runs import Run, settings, table_names
 from .statistics import shared_seeds, time_to_target
 from ..benchmarks.clusters import kind_of
 from ..benchmarks.cost import BACKWARD, Machines, message_bytes, message_from, step_seconds
 from ..config import TrainConfig
 from ..core import UserError
-from ..methods import display_names, in_words, keeps_one_model, label_of, strategy_key
+from ..methods import in_words, keeps_one_model, label_of, strategy_key
 from ..models.resnet50 import make_model
 
 # %% ../../nbs/analysis/training_time.ipynb #f14f8940
@@ -78,11 +78,10 @@ def arms_of(
     "The methods of a setting, each at its best learning rate, without the seeds that chose it."
     methods = methods_of(runs)
     chose = _seeds_that_chose(methods)
-    best = [{run.seed: run for run in method.rates[method.best]} for method in methods]  # a seed counts once
-    judged = [[run for seed, run in of_seed.items() if seed not in chose] for of_seed in best]
+    judged = [[run for run in method.rates[method.best] if run.seed not in chose] for method in methods]
     rules = [members[0].rule for members in judged]
     keys = [_name(rule, rules) for rule in rules]
-    shown = display_names(keys)
+    shown = table_names(dict(zip(keys, rules, strict=True)))
     arms = [Arm(key, members, shown=shown[key]) for key, members in zip(keys, judged, strict=True)]
     plain = [arm for arm in arms if in_words(arm.rule) == "All-Reduce"]
     if not plain:

@@ -10,8 +10,9 @@ import math
 from collections import Counter
 from collections.abc import Iterator, Sequence
 
-from ..analysis.factors import CONDITION, HARDWARE, Row, baselines, grouped, method_keys, values_of, varying
+from ..analysis.factors import CONDITION, HARDWARE, Row, baselines, method_keys, values_of, varying
 from ..analysis.number_format import brief, counted, listed, plain, points, to_unit
+from ..analysis.runs import grouped
 from ..analysis.statistics import FEWEST, interval, ratio_interval, ratio_text
 from .blocks import Block, paragraph
 from .run_set import RunSet

@@ -13,10 +13,11 @@ import numpy as np
 import pandas as pd
 from matplotlib.figure import Figure
 
-from ..analysis.factors import Row, grouped
+from ..analysis.factors import Row
 from ..analysis.figures import draw_confusion_matrix, figure_text, name_classes, write_percentages
 from ..analysis.mistakes import draw_astray
 from ..analysis.number_format import counted, listed, plain, with_margin
+from ..analysis.runs import grouped
 from ..analysis.statistics import FEWEST, interval
 from ..data.rscd import is_rscd, surface
 from .blocks import PAGE_WIDTH, Block, Plot, Table, paragraph

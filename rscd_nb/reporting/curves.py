@@ -15,9 +15,10 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 
-from ..analysis.factors import CONDITION, HARDWARE, Row, grouped, values_of
+from ..analysis.factors import CONDITION, HARDWARE, Row, values_of
 from ..analysis.figures import AXIS_LABELS, figure_text, mean_curve
 from ..analysis.number_format import listed, plain
+from ..analysis.runs import grouped
 from ..methods import line_styles
 from .blocks import PAGE_WIDTH, Block, Plot, paragraph
 from .run_set import RunSet

@@ -16,11 +16,11 @@ import numpy as np
 import pandas as pd
 from matplotlib.figure import Figure
 
-from ..analysis.factors import Row, grouped, seeds_of
+from ..analysis.factors import Row
 from ..analysis.figures import figure_text, name_classes
 from ..analysis.mistakes import images_of
 from ..analysis.number_format import brief, counted, listed, plain
-from ..analysis.runs import Run
+from ..analysis.runs import Run, grouped, seeds_of
 from ..config import DataConfig
 from ..core import is_own
 from ..data.check import decoded

@@ -13,9 +13,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from ..analysis.factors import CONDITION, Factors, Row, grouped, rows_of, value_text, values_of
+from ..analysis.factors import CONDITION, Factors, Row, rows_of, value_text, values_of
 from ..analysis.number_format import counted, listed, plain
-from ..analysis.runs import Run, load_for_report
+from ..analysis.runs import Run, grouped, load_for_report
 from ..core import UserError, read_json
 from .blocks import Block
 

@@ -12,25 +12,23 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 import numpy as np
 import pandas as pd
 
-from ..analysis.factors import Row, baselines, same_hardware, seeds_of
+from ..analysis.factors import Row, baselines, same_hardware
 from ..analysis.number_format import listed, plain, points, with_margin
-from ..analysis.runs import Run
-from ..analysis.statistics import interval, paired_differences, ratio_interval, ratio_text
+from ..analysis.runs import Run, paired, top1_gains
+from ..analysis.statistics import interval, ratio_interval, ratio_text
 from .blocks import Block, Table, paragraph
 from ..training.metrics import own_metrics
 
 # %% ../../nbs/reporting/summary.ipynb #d2e027e9
 def gains(row: Row, baseline: Row) -> list[float]:
     "For each shared seed, the points of top-1 accuracy by which a row exceeds a baseline."
-    theirs, ours = ({seeds_of(run): run.top1 for run in one.runs} for one in (baseline, row))
-    return [*paired_differences(theirs, ours).values()]
+    return top1_gains(row.runs, baseline.runs)
 
 
 def speedups(row: Row, baseline: Row) -> list[float]:
     "For each shared seed, the baseline's training time divided by the row's."
-    theirs, ours = ({seeds_of(run): _seconds(run) for run in one.timed} for one in (baseline, row))
-    shared = sorted(theirs.keys() & ours.keys()) if same_hardware(row, baseline) else []
-    return [theirs[seeds] / ours[seeds] for seeds in shared if theirs[seeds] and ours[seeds]]
+    pairs = paired(row.timed, baseline.timed) if same_hardware(row, baseline) else []
+    return [_seconds(theirs) / _seconds(ours) for ours, theirs in pairs if _seconds(theirs) and _seconds(ours)]
 
 
 def _seconds(run: Run) -> float:
