@@ -10,16 +10,19 @@ import signal
 import struct
 import sys
 import traceback
-import unittest
 import weakref
+from collections.abc import Callable
 from contextlib import redirect_stderr, redirect_stdout, suppress
 from functools import cache
 from importlib import import_module
 from pathlib import Path
 from typing import NoReturn
 
+import cases
+
 from rscd_nb.core import die_with_parent, prctl
 
+Command = list[str] | Callable[[], None]  # a program with its arguments, or a function
 ROOT = Path(__file__).resolve().parent.parent
 PRELOADED = "cli analysis.report distributed.data_parallel distributed.kernels jobs.netlab jobs.sweep models.weights"
 OF_WORKERS = dict.fromkeys(  # imported once, not by each worker
@@ -33,15 +36,18 @@ TIME_SLICE = 20_000_000  # nanoseconds
 def preload(shared: Path) -> None:
     """Import what most notebooks import; nothing that starts threads or looks at a GPU.
 
-    Generated images are kept in `shared`, a folder of this run of pytest: many tests ask for the same ones."""
+    Generated images and heat maps are kept in `shared`, a folder of this run of pytest: many tests need the same."""
     gc.disable()  # there is no garbage yet
     with redirect_stdout(sys.__stdout__), redirect_stderr(sys.__stderr__):  # loggers keep the streams that they find
+        from rscd_nb.jobs import processes
+
+        processes._papermill()  # before nbformat, whose import it shortens
         import joblib, matplotlib.backends, nbdev.test, numba, pandas, seaborn  # noqa: E401, F401, I001
 
         for module in PRELOADED.split():
             import_module(f"rscd_nb.{module}")
-        from rscd_nb.data import rscd, synthetic
-        from rscd_nb.jobs import processes
+        from rscd_nb import chapters, exports
+        from rscd_nb.data import partition, rscd, synthetic
 
         numba.njit(lambda: 0)()  # its first function takes a second
         matplotlib.backends.backend_registry.list_all()  # reads the entry points of all packages
@@ -49,11 +55,15 @@ def preload(shared: Path) -> None:
             synthetic.render(name, 0, 0)
         synthetic.render = joblib.Memory(shared, verbose=0).cache(synthetic.render)
         vars(synthetic)["cores"] = lambda: 1  # spawned processes would not use this cache
+        partition._heat_map_png = joblib.Memory(shared, verbose=0).cache(partition._heat_map_png)
+        exports.warn_if_not_exported()  # it reads every notebook, once per process
+        for chapter in chapters.CHAPTERS:  # likewise cached
+            chapters.definitions(chapters.exported_source(chapter))
         processes._import_all()  # last: it freezes the garbage collector's objects
 
 
-def _run_here(path: str, slow: bool) -> None:
-    """Run a notebook by `nbdev_test`, a module of tests, or a program."""
+def _prepare(path: str) -> None:
+    """Make this process look as if the file had started it, with a forkserver if the file launches workers."""
     if re.search(r"rscd_nb\.\w+\.(launch|net|report)", Path(path).read_text()):
         from rscd_nb.jobs.processes import start_forkserver
 
@@ -61,17 +71,25 @@ def _run_here(path: str, slow: bool) -> None:
             import_module(module)
         start_forkserver(clean=True)  # a fork of this process, before it starts threads: it need not import
     sys.argv = [path]
+
+
+def run_file(path: str, slow: bool) -> None:
+    """Run a notebook by `nbdev_test`, a module of tests, or a program, in this process."""
+    _prepare(path)
     if path.endswith(".ipynb"):
         from nbdev.test import nbdev_test
 
         nbdev_test.__wrapped__(path=path, flags="slow slurm" if slow else "", n_workers=0)
     elif path.startswith("tests/"):
-        tests = unittest.defaultTestLoader.discover(str(Path(path).parent), Path(path).name)
-        if not tests.countTestCases():
-            sys.exit(f"{path} has no test; write them as methods of a unittest.TestCase.")
-        sys.exit(not unittest.TextTestRunner().run(tests).wasSuccessful())
+        cases.run_pytest([path, "--capture=no", "-m", "" if slow else "not slow"])
     else:
         runpy.run_path(path, run_name="__main__")
+
+
+def run_cases(path: str, arguments: list[str], results: Path) -> None:
+    """Run some tests of a module in this process."""
+    _prepare(path)
+    cases.run_pytest(arguments, results)
 
 
 def _preempt_rarely() -> None:
@@ -85,7 +103,7 @@ def _preempt_rarely() -> None:
         ctypes.CDLL(None).syscall(number, 0, attributes, 0)
 
 
-def _become(name: str, command: list[str] | str, slow: bool) -> NoReturn:
+def _become(name: str, command: Command) -> NoReturn:
     """Be a test, in a new session, so that all its processes can be ended together."""
     code: int | str | None = 1
     try:
@@ -106,7 +124,8 @@ def _become(name: str, command: list[str] | str, slow: bool) -> NoReturn:
         sys.stdin, sys.stdout, sys.stderr = sys.__stdin__, sys.__stdout__, sys.__stderr__
         if isinstance(command, list):
             os.execvp(command[0], command)
-        _run_here(command, slow)
+        else:
+            command()
         code = 0
     except SystemExit as e:
         code = e.code
@@ -123,13 +142,13 @@ def _become(name: str, command: list[str] | str, slow: bool) -> NoReturn:
             os._exit(code if isinstance(code, int) else int(code is not None))
 
 
-def run(name: str, command: list[str] | str, slow: bool = False) -> tuple[int, float]:
-    """Run a command or a file, and end what it leaves behind; its exit code, and its seconds of processors."""
+def run(name: str, command: Command) -> tuple[int, float]:
+    """Run a command in a fork, and end what it leaves behind; its exit code, and its seconds of processors."""
     prctl(36, 1)  # PR_SET_CHILD_SUBREAPER: what it leaves behind becomes this process's children
     before = os.times()
     sys.stdout.flush()
     if not (pid := os.fork()):
-        _become(name, command, slow)
+        _become(name, command)
     try:
         code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
     finally:  # also after Ctrl-C, and at the time limit

@@ -12,6 +12,33 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parent.parent
 BIN = shlex.quote(str(Path(sys.executable).parent))
 SLOW = ("experiments/", "tutorials/", "slow/", "browser", "reports")  # not for every change; how their names begin
+ALSO_SLOW = (  # files whose cases share an expensive import or set-up
+    "analysis/explore",
+    "analysis/figures",
+    "analysis/recommendation_report",
+    "analysis/study",
+    "default_device",
+    "distributed/streaming/sparse_rule",
+    "distributed/wrapper/advice",
+    "distributed/wrapper/several_machines",
+    "epoch_on_gpu",
+    "explore/advice",
+    "groups_on_gpus",
+    "hierarchical",
+    "inference/export",
+    "interfaces/lightning",
+    "interfaces/pytorch_lightning",
+    "interfaces/transformers",
+    "jobs/52_launch",
+    "light",
+    "model_buffers",
+    "replaced_weights",
+    "reporting/datasets",
+    "scripts/file_guard",
+    "training/same_run",
+    "training/train",
+    "unequal_ranks",
+)
 LONGEST = (  # begin first, so that no core is idle at the end; each of xdist's workers takes two at the start
     "slow/machines_elastic",
     "80_cli",
@@ -49,6 +76,9 @@ LONGEST = (  # begin first, so that no core is idle at the end; each of xdist's 
     "process_group",
     "rejoin",
     "light",
+    "fit",
+    "rounding",
+    "train_step",
 )
 DISTRIBUTED = (  # how their names begin
     r"base/torch_patches|distributed/|algorithms/|interfaces/((pytorch_)?lightning|transformers)|devices|"
@@ -124,7 +154,7 @@ class Test:
     name: str  # such as algorithms/gossip, slow/site or pages
     file: str  # under which pytest lists it
     label: str  # behind the file, in pytest's name of it
-    slow: bool  # left to `make test-rest`; a notebook then runs with its slow cells
+    slow: bool  # left to `make test-rest`; a file then runs with its slow cells or cases
     needs: str = ""  # "slurm" or "browser"
 
     @property
@@ -146,6 +176,10 @@ class Test:
         return next(places, len(LONGEST)), not self.name.startswith(SLOW)
 
 
+def _is_slow(name: str) -> bool:
+    return name.startswith(SLOW) or name in ALSO_SLOW
+
+
 def _notebooks() -> Iterator[Test]:
     """All but those that .ci/reports.py executes. One with slow cells is two tests: without them, and with them."""
     for path in sorted((ROOT / "nbs").rglob("*.ipynb")):
@@ -154,29 +188,33 @@ def _notebooks() -> Iterator[Test]:
             continue
         name = file.removeprefix("nbs/").removesuffix(".ipynb")
         flags = re.findall(r'"#\| (slow|slurm)\b', path.read_text())
-        if not name.startswith(SLOW):
+        if not _is_slow(name):
             yield Test(name, file, "quick", slow=False)
-        if flags or name.startswith(SLOW):
+        if flags or _is_slow(name):
             yield Test(name, file, "slow", slow=True, needs="slurm" if "slurm" in flags else "")
 
 
 def _modules() -> Iterator[Test]:
+    """The files of tests/. Like a notebook, one with slow cases is two tests."""
     for path in sorted((ROOT / "tests").rglob("test_*.py")):
         file, needs = str(path.relative_to(ROOT)), "browser" if "playwright" in path.read_text() else ""
         name = file.removeprefix("tests/").removesuffix(".py").replace("test_", "")
-        yield Test(name, file, "slow" if name.startswith(SLOW) else "quick", name.startswith(SLOW), needs)
+        if not _is_slow(name):
+            yield Test(name, file, "quick", slow=False, needs=needs)
+        if _is_slow(name) or "mark.slow" in path.read_text():
+            yield Test(name, file, "slow", slow=True, needs=needs)
 
 
 @cache
 def all_tests() -> list[Test]:
-    """Every test; of a notebook's two, the slow one is the later."""
+    """Every test; of a file's two, the slow one is the later."""
     whole = [Test(name, "Makefile", name, name in SLOW, "browser" if name == "browser" else "") for name in WHOLE]
     return [*_notebooks(), *_modules(), *whole]
 
 
 def _once() -> list[Test]:
     """Every test but those that are part of a slow one."""
-    return list({test.name: test for test in all_tests()}.values())
+    return list({(test.file, test.name): test for test in all_tests()}.values())
 
 
 def tests_of(what: str) -> list[Test]:

@@ -1,7 +1,7 @@
 """pytest on all cores, as the Makefile calls it.
 
     test.py               what a change can break in any notebook: all but slow tests and cells
-    test.py rest          those: Slurm, the browser, benches, whole studies, and cells that begin with `#| slow`
+    test.py rest          those: Slurm, the browser, benches, whole studies, and files with `#| slow` or `mark.slow`
     test.py all           both at once
     test.py distributed   the notebooks that depend most on the version of torch
 
@@ -28,7 +28,10 @@ class Tally:
         self.busy: dict[str, float] = {}  # seconds of processors
         self.left_out: list[str] = []  # what tests could not try: "skipped a full disk: ..."
 
+    @pytest.hookimpl(trylast=True)
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+        if report.failed:  # pytest shows it only at the end, which a cancelled run never reaches
+            print(f"\n{report.capstdout}{report.capstderr}{report.longreprtext}", flush=True)
         if report.when == "call" or not report.passed:
             self.outcomes[report.nodeid] = report.outcome
             self.busy[report.nodeid] = sum(value for _, value in report.user_properties if isinstance(value, float))

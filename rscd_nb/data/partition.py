@@ -152,6 +152,11 @@ def draw_partition(
     return fig
 
 # %% ../../nbs/data/partition.ipynb #cbbaeffa
+def _heat_map_png(labels: np.ndarray, shards: list[np.ndarray], classes: tuple[str, ...], title: str) -> bytes:
+    draw_partition(labels, shards, classes, title).savefig(buffer := io.BytesIO(), format="png", dpi=110)
+    return buffer.getvalue()
+
+
 def save_partition(
     folder: Path,  # partition.npz and partition.png go there
     labels: np.ndarray,  # (N,)
@@ -163,15 +168,9 @@ def save_partition(
     owner = np.full(len(labels), -1, dtype=np.int16)  # a custom partition may leave images out
     for rank, shard in enumerate(shards):
         owner[shard] = rank
-    for name, write in (
-        ("partition.npz", lambda file: np.savez_compressed(file, owner=owner, labels=labels.astype(np.int16))),
-        (
-            "partition.png",
-            lambda file: draw_partition(labels, shards, classes, title).savefig(file, format="png", dpi=110),
-        ),
-    ):
-        write(buffer := io.BytesIO())
-        write_atomic(folder / name, buffer.getvalue())
+    np.savez_compressed(buffer := io.BytesIO(), owner=owner, labels=labels.astype(np.int16))
+    write_atomic(folder / "partition.npz", buffer.getvalue())
+    write_atomic(folder / "partition.png", _heat_map_png(labels, shards, classes, title))
 
 # %% ../../nbs/data/partition.ipynb #411d555c
 def custom_shards(
