@@ -7,12 +7,12 @@ tests/slow/test_all_devices.py runs on the mock GPU all variants that real GPUs 
 import ast
 import unittest
 from functools import partial
-from itertools import cycle
 from pathlib import Path
 from unittest.mock import patch
 
 import device_loops
 import device_training
+import pytest
 import torch
 from device_costs import added, largest, memory_of
 from device_fixture import Results, why_unavailable
@@ -48,6 +48,7 @@ def automatic_schedule(by_nccl: bool, device: torch.device) -> tuple[list, bool]
         return model.schedules, losses[-1].item() < losses[0].item() / 2
 
 
+@pytest.mark.slow
 class PretendAutomaticSchedule(unittest.TestCase):
     kind = "pretend"
 
@@ -71,18 +72,21 @@ class CudaLoops(device_loops.Loops):
 
 
 class PretendTwoWorkers(device_training.Methods):
-    variants = {setting: [variant] for setting, variant in zip(SETTINGS, cycle(VARIANTS[:2]))}
+    variants = {"hierarchical_int4": VARIANTS[:1], "gossip": VARIANTS[:1], "stream": VARIANTS[1:2]}
 
 
+@pytest.mark.slow
 class PretendTwoByTwoWorkers(device_training.Methods):
     variants, workers, each = {"hierarchical_int4": VARIANTS[:1], "gossip_between_machines": VARIANTS[1:2]}, 4, 2
 
 
+@pytest.mark.slow
 class PretendLoops(device_loops.Loops):
     kind = "pretend"
 
 
 @unittest.skipIf(why_unavailable("pretend"), why_unavailable("pretend"))
+@pytest.mark.slow
 class PretendCounts(unittest.TestCase):
     def test_kernels_do_not_grow_with_the_tensors(self) -> None:
         shapes = {"few": (7, 23, 128), "as in ResNet-50": (161, 1, 128)}

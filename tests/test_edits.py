@@ -9,6 +9,7 @@ from pathlib import Path
 from unittest.mock import patch
 
 import numpy as np
+import pytest
 import torch
 import torchvision
 from edited import edited
@@ -95,6 +96,7 @@ class Data(Chapter):
     def draws(self, loader, epoch: int = 0, first: int = 0) -> list[float]:
         return [value for images, _ in loader.epoch(epoch, first) for value in images[:, 0, 0, 0].tolist()]
 
+    @pytest.mark.slow
     def test_draws_differ_and_resume_exactly(self):
         for backend, edits in RANDOM.items():
             for edit in edits:
@@ -118,6 +120,7 @@ class Data(Chapter):
                     path.write_bytes(content)
                 self.assertEqual((len(loader.bad), after[:20], after[21:]), (1, before[:20], before[21:]))
 
+    @pytest.mark.slow
     def test_mistakes_in_decoding_and_augmentation(self):
         copy = preload(self.folder / "many", self.folder / "local", say=lambda line: None)
         for backend, mistakes in MISTAKES.items():
@@ -193,6 +196,7 @@ class Model(Chapter):
         with self.assertRaises(AttributeError):
             models.no_decay("not a module")
 
+    @pytest.mark.slow
     def test_the_studys_model_is_the_chapters(self):
         mistake = (models.resnet50, "[3, 4, 6, 3]", "[3, 4, 6]", "(IndexError")
         self.assert_reported(lambda: set_up_training(f"{SMALL_IMAGES}:resnet50"), *mistake)

@@ -11,6 +11,7 @@ from pathlib import Path
 from unittest.mock import patch
 
 import numpy as np
+import pytest
 import torch
 from torch import nn
 
@@ -78,10 +79,12 @@ class Fit(unittest.TestCase):
     def config(self, **settings) -> Config:
         return Config(data=self.data, train=TrainConfig(**SMALL | settings))
 
+    @pytest.mark.slow
     def test_model_is_the_scored_one_with_simulated_workers(self):
         configs = [self.config(strategy=strategy, simulate=2, epochs=1) for strategy in STRATEGIES]
         torch.testing.assert_close(*zip(*losses_of_models(configs, self.folder)), atol=1e-5, rtol=0)
 
+    @pytest.mark.slow
     def test_model_is_the_scored_one_on_every_real_worker(self):
         configs = [self.config(strategy=strategy, epochs=1) for strategy in STRATEGIES]
 
@@ -93,6 +96,7 @@ class Fit(unittest.TestCase):
         for losses in run_workers(worker, 2, self.folder):
             torch.testing.assert_close(*zip(*losses), atol=1e-5, rtol=0)
 
+    @pytest.mark.slow
     def test_worker_of_a_finished_run_waits_until_its_peer_has_connected(self):
         cfg = self.config(strategy="gossip", epochs=1)
 
@@ -115,6 +119,7 @@ class Fit(unittest.TestCase):
 
         self.assertEqual(run_workers(worker, 2, self.folder / "run"), [True, True])
 
+    @pytest.mark.slow
     def test_mistakes_name_their_function(self):
         for number, (name, old, new, part) in enumerate(MISTAKES):
             with self.subTest(name=name, part=part), edited(name, old, new):
@@ -136,6 +141,7 @@ class Fit(unittest.TestCase):
         self.assertRegex(" | ".join(run_labels([first, second])), r"code=as shipped \| code=edit_\w{6} \(train_step\)")
         self.assertEqual(outcomes(load_runs(runs))["seeds"].tolist(), [1, 1])
 
+    @pytest.mark.slow
     def test_interrupt_is_short_leaves_no_threads_and_resumes(self):
         cfg, step = self.config(strategy="gossip", simulate=2), StepLog.step
         whole, threads = chapter.train(cfg, self.folder / "whole"), set(threading.enumerate())

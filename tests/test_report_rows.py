@@ -10,6 +10,7 @@ from pathlib import Path
 
 import matplotlib.pyplot as plt
 import numpy as np
+import pytest
 from invented_runs import invent, write
 from scipy.stats import t as student
 
@@ -153,7 +154,14 @@ class Rows(unittest.TestCase):
         self.check_cell(line, "speedup", logs and [math.exp(value) for value in (mean, *ends)])
 
     def test_every_run_and_number(self):
-        for seed in range(100):
+        self.check_sets(range(10))
+
+    @pytest.mark.slow
+    def test_every_run_and_number_in_more_sets(self):
+        self.check_sets(range(10, 100))
+
+    def check_sets(self, seeds):
+        for seed in seeds:
             with self.subTest(seed=seed), tempfile.TemporaryDirectory() as tmp:
                 repetitions, others = draw_folder(Path(tmp), np.random.default_rng(seed))
                 report = load_run_set(tmp)
@@ -169,6 +177,7 @@ class Rows(unittest.TestCase):
                 for line, row in zip(table.frame.to_dict("records"), rows, strict=True):
                     self.check_line(line, keys[row], repetitions)
 
+    @pytest.mark.slow
     def test_every_reference_has_its_figure_or_table(self):
         sections = (data_section, training_section, methods_section, evaluation_section, answer_section)
         sections += (curves_section, classes_section, original_study_section)

@@ -3,6 +3,7 @@
 import unittest
 from typing import Any
 
+import pytest
 import torch
 import torch.distributed as dist
 from loguru import logger
@@ -52,7 +53,9 @@ def check_cost(*task: Any, **options: Any) -> None:
     assert rounded < 1.1 * exact, (task, options, rounded, exact)
 
 
-def check_unused_rows() -> None:
+def unused_rows() -> None:
+    logger.remove()
+    dist.init_process_group("gloo")
     torch.manual_seed(0)
     table = nn.Embedding(64, 48)
     model = GossipDataParallel(nn.Sequential(table, nn.Linear(48, 48)), sync_every=3, overlap=1, compression="int2")
@@ -65,12 +68,12 @@ def check_unused_rows() -> None:
     with model.averaged():
         moved = (table.weight - before).abs()
     assert moved[1::2].max() < 1e-6 and moved[::2].max() > 0.01
+    dist.barrier()
 
 
 def streams() -> None:
     logger.remove()
     dist.init_process_group("gloo")
-    check_unused_rows()
     for width, scales, mbit, steps in ((64, ONE, 30, 250), (512, SEVERAL, 100, 100), (8192, ONE, 30, 100)):
         check_cost(width, scales, torch.optim.AdamW, 0.1 * width**-0.5, steps, **automatic(mbit))
     dist.barrier()
@@ -85,8 +88,13 @@ def fallbacks() -> None:
 
 
 class Rounding(unittest.TestCase):
+    def test_unused_rows_stay(self) -> None:
+        run_workers(unused_rows, 4)
+
+    @pytest.mark.slow
     def test_stream(self) -> None:
         run_workers(streams, 4)
 
+    @pytest.mark.slow
     def test_fallback(self) -> None:
         run_workers(fallbacks, 2)

@@ -7,6 +7,7 @@ from copy import deepcopy
 from typing import Any
 from unittest.mock import patch
 
+import pytest
 import torch
 import torch.distributed as dist
 from fastcore.test import test_fail as fails
@@ -164,6 +165,7 @@ def in_group(*checks: Callable[[], None]) -> None:
 
 
 class SparseStream(unittest.TestCase):
+    @pytest.mark.slow
     def test_scripts(self) -> None:
         fixed = fixed_schedule, edits, edits_in_every_step, weighted_by_machine
         run_workers(in_group, 4, *fixed, automatic_choice)

@@ -5,6 +5,7 @@ import unittest
 from contextlib import ExitStack, closing
 from unittest.mock import Mock, patch
 
+import pytest
 import torch
 from torch import nn
 from torch.nn.utils import parameters_to_vector
@@ -103,6 +104,7 @@ class TrainStep(unittest.TestCase):
                 self.assertEqual([second.train_batch(*batch()).item() for _ in range(4)], losses)
                 self.assertTrue(torch.equal(weights(first), weights(second)))
 
+    @pytest.mark.slow
     def test_an_edit_reaches_every_update(self):
         clipped = edited("nn.utils.clip_grad_norm_(worker.parameters, 0.0)")
         for settings in SETTINGS:
@@ -226,6 +228,7 @@ def edits(simulate: int = 0) -> dict:
     return found
 
 
+@pytest.mark.slow
 class Edits(unittest.TestCase):
     @classmethod
     def setUpClass(cls):
