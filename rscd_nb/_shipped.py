@@ -125,7 +125,7 @@ DIGESTS: dict[str, dict[str, str]] = {
         "import chunks": "6b529c955300",
         "import in_chunks": "e8791cf0307d",
         "import torch": "375b694d9711",
-        "mix_weights": "826bbacc8fe9",
+        "mix_weights": "ed1a88c5a8b4",
         "move_to_mean": "3327d3c95a01",
         "outer_step": "60af97c22bf4",
         "send_weights": "0e021a7f1e22",

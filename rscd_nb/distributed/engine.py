@@ -66,8 +66,7 @@ def mix_weights(
     pending.wait()
     bucket.read_weights()
     group, n, me = pending.group, len(pending.group), pending.group.index(rank)
-    mixing_weight = 1 / n  # W_ij
-    fraction = mixing_weight / (1 / n)  # of the way to the group's mean
+    fraction = 1.0  # of the way to the group's mean, so W_ij = fraction / n
     fraction *= bucket.mixing_weight(group, rank)  # 1, unless machines of unequal size gossip
     state = bucket.wire_state.get(group, [])
     if fraction == 1:
