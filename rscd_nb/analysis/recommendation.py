@@ -17,7 +17,7 @@ import pandas as pd
 
 from ..algorithms.simulate import memory_needed
 from .number_format import points, speed_in_words, to_unit
-from .runs import Run, paired, top1_gains
+from .runs import Run, paired_runs, top1_gains
 from .statistics import FEWEST, interval
 from rscd_nb.analysis.training_time import (
     Arm,
@@ -54,7 +54,7 @@ def chance(
     "Times sooner that an arm may be by the luck of its seeds: the 95 % interval of the ratio of steps reaches so far."
     if arm.runs is base.runs:
         return 1.0
-    steps = [(steps_to(ours, top1), steps_to(theirs, top1)) for ours, theirs in paired(arm.runs, base.runs)]
+    steps = [(steps_to(ours, top1), steps_to(theirs, top1)) for ours, theirs in paired_runs(arm.runs, base.runs)]
     ratios = [math.log(theirs / ours) for ours, theirs in steps if ours and theirs]
     return math.exp(interval(ratios)[1]) if len(ratios) >= FEWEST else LUCK
 

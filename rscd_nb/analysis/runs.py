@@ -336,7 +336,7 @@ def repetitions(runs: Iterable[Run]) -> list[Run]:
     return sorted((same[0] for same in grouped(runs, seeds_of)), key=seeds_of)
 
 
-def paired(runs: Iterable[Run], baseline: Iterable[Run]) -> list[tuple[Run, Run]]:
+def paired_runs(runs: Iterable[Run], baseline: Iterable[Run]) -> list[tuple[Run, Run]]:
     "Each repetition with the baseline's run of the same seeds, if there is one."
     partners = {seeds_of(run): run for run in repetitions(baseline)}
     return [(run, partners[seeds_of(run)]) for run in repetitions(runs) if seeds_of(run) in partners]
@@ -344,7 +344,7 @@ def paired(runs: Iterable[Run], baseline: Iterable[Run]) -> list[tuple[Run, Run]
 
 def top1_gains(runs: Iterable[Run], baseline: Iterable[Run]) -> list[float]:
     "For each pair, the points of final top-1 accuracy above the baseline."
-    return [run.top1 - partner.top1 for run, partner in paired(runs, baseline)]
+    return [run.top1 - partner.top1 for run, partner in paired_runs(runs, baseline)]
 
 # %% ../../nbs/analysis/runs.ipynb #152060cf
 STREAM, MACHINES, WORKERS = "streaming gossip", "gossip between machines", "gossip between workers"

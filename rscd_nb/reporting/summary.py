@@ -14,7 +14,7 @@ import pandas as pd
 
 from ..analysis.factors import Row, baselines, same_hardware
 from ..analysis.number_format import listed, plain, points, with_margin
-from ..analysis.runs import Run, paired, top1_gains
+from ..analysis.runs import Run, paired_runs, top1_gains
 from ..analysis.statistics import interval, ratio_interval, ratio_text
 from .blocks import Block, Table, paragraph
 from ..training.metrics import own_metrics
@@ -27,7 +27,7 @@ def gains(row: Row, baseline: Row) -> list[float]:
 
 def speedups(row: Row, baseline: Row) -> list[float]:
     "For each shared seed, the baseline's training time divided by the row's."
-    pairs = paired(row.timed, baseline.timed) if same_hardware(row, baseline) else []
+    pairs = paired_runs(row.timed, baseline.timed) if same_hardware(row, baseline) else []
     return [_seconds(theirs) / _seconds(ours) for ours, theirs in pairs if _seconds(theirs) and _seconds(ours)]
 
 
