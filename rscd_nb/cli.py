@@ -285,7 +285,7 @@ def run_command(
     ddp: Annotated[bool, typer.Option("--ddp", help="Keep DDP, as a baseline.")] = False,
     save_mean: Annotated[Optional[Path], typer.Option(parser=expand, metavar="FILE", help="Save the averaged model's state_dict at the end, without frozen weights if they are most of the model.")] = None,
     starts_workers: Annotated[bool, typer.Option("--starts-workers", help="The script spawns its workers with torch.multiprocessing.")] = False,
-    compression: Annotated[Optional[str], typer.Option("--compression", "--wire", metavar="FORMAT", help="fp32, bf16, int8, int4, int2 (default), lowrank, sparse or FILE.py:CLASS. For ddp-machines: fp32, bf16 (default), int8 or int4.")] = None,
+    compression: Annotated[Optional[str], typer.Option("--compression", "--wire", metavar="FORMAT", help="fp32, bf16, int8, int4, int2, lowrank, sparse or FILE.py:CLASS; ddp-machines takes the first four. Defaults: gossip int2, diloco int4, local-sgd fp32, ddp-machines bf16.")] = None,
     compression_rank: Annotated[Optional[int], typer.Option("--compression-rank", "--wire-rank", metavar="N", help="Rank for lowrank and powersgd.", min=1)] = None,
     topology: Annotated[Optional[str], typer.Option(metavar="NAME", help="Gossip topology, e.g. ring (default: chosen by world size).")] = None,
     order: Annotated[Optional[str], typer.Option(help="Mix before the next forward pass (atc) or update (awc).")] = None,
@@ -612,7 +612,7 @@ def export_command(
 def report(
     runs: Annotated[Path, typer.Option(parser=expand, help="Folder of runs.")] = Path("runs"),
     out: Annotated[Optional[Path], typer.Option(parser=expand, help="Folder for method.md, results.md, report.html and figures/ (default: RUNS/report).")] = None,
-    readme: Annotated[Optional[Path], typer.Option(parser=expand, help="Markdown file whose sections Method and Results get the report. With this project's records, its whole README is written.")] = None,
+    readme: Annotated[Optional[Path], typer.Option(parser=expand, help="Markdown file whose sections Method and Results get the report. With this project's records, selects the study's pages and writes its whole README.")] = None,
 ):
     """Write Method and Results from finished runs.
 
@@ -656,7 +656,7 @@ def advise_command(
     startup: Annotated[float, typer.Option(help="Seconds before a run's first step.", min=0)] = 0.0,
     out: Annotated[Optional[Path], typer.Option(parser=expand, help="Folder for answer.md, answer.png and train.toml (default: RUNS/advice).")] = None,
 ):
-    """Predict the best method for a cluster. Give --cluster, or describe it with --compute, --bandwidth, --latency, --nodes and --per-node. rscd compare applies the same rule to measurements.
+    """Predict the best method for a cluster. Give --cluster, or describe it with --compute, --bandwidth, --latency, --nodes and --per-node.
 
     Examples:
 
