@@ -7,19 +7,23 @@ from pathlib import Path
 
 from rscd_nb.config import Config, read_config
 
-RELEASES = sorted(path.name.removesuffix(".tar.xz") for path in Path(__file__).with_name("stored").glob("*.tar.xz"))
+STORED = Path(__file__).resolve().with_name("stored")
 
 
-def unpack(case: type[unittest.TestCase]) -> dict[str, Path]:
+def extract(path: Path, folder: Path) -> Path:
+    """Unpack an archive into a folder, and return the folder."""
+    with tarfile.open(path) as archive:
+        checked = {"filter": "data"} if hasattr(tarfile, "data_filter") else {}  # from Python 3.11.4 on
+        archive.extractall(folder, **checked)
+    return folder
+
+
+def unpack(case: type[unittest.TestCase], archives: Path = STORED) -> dict[str, Path]:
     """Each release's folder with finished/, stopped/ and roads/; they go when the case has ended."""
     scratch = tempfile.TemporaryDirectory()
     case.addClassCleanup(scratch.cleanup)
-    folders = {release: Path(scratch.name, release) for release in RELEASES}
-    for release, folder in folders.items():
-        with tarfile.open(Path(__file__).with_name("stored") / f"{release}.tar.xz") as archive:
-            checked = {"filter": "data"} if hasattr(tarfile, "data_filter") else {}  # from Python 3.11.4 on
-            archive.extractall(folder, **checked)
-    return folders
+    paths = {path.name.removesuffix(".tar.xz"): path for path in sorted(archives.glob("*.tar.xz"))}
+    return {release: extract(path, Path(scratch.name, release)) for release, path in paths.items()}
 
 
 def run_in(folder: Path) -> Path:
@@ -29,6 +33,9 @@ def run_in(folder: Path) -> Path:
 
 
 def config_of(run: Path) -> Config:
-    """What a run was trained with, its images where they lie now."""
-    config = read_config(run / "config.toml")
-    return config.model_copy(update={"data": config.data.model_copy(update={"root": run.parent.parent / "roads"})})
+    """What a run was trained with, its images and its model's file where they lie now."""
+    config, folder = read_config(run / "config.toml"), run.parent.parent
+    data, train = config.data.model_copy(update={"root": folder / "roads"}), config.train
+    if ".py:" in train.model:
+        train = train.model_copy(update={"model": str(folder / Path(train.model).name)})
+    return config.model_copy(update={"data": data, "train": train})

@@ -3,7 +3,8 @@
 import unittest
 
 import torch
-from kept import config_of, run_in, unpack
+from kept import STORED, config_of, run_in, unpack
+from stored_wrappers import CASES, failures
 
 from rscd_nb.analysis.runs import load_runs
 from rscd_nb.jobs.launch import launch
@@ -37,3 +38,14 @@ class Stored(unittest.TestCase):
             with self.subTest(release):
                 (run,) = load_runs(folder / "finished")
                 self.assertEqual((run.record["arm"], run.setting.workers, run.record["steps"]), ("finished", 2, 2))
+
+
+class Wrappers(unittest.TestCase):
+    """Checkpoints of training scripts. The slow tests resume all of them."""
+
+    def test_every_archive_has_a_case(self):
+        archives = {path.name for path in STORED.glob("wrappers/*.tar.xz")}
+        self.assertEqual(archives, {f"{case.release}.tar.xz" for case in CASES})
+
+    def test_newest_resumes(self):
+        self.assertEqual(failures(CASES[-1:]), [])
