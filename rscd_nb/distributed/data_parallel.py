@@ -102,7 +102,8 @@ class GossipDataParallel(DDPInterface):
         module: The model, already on its device.
         device_ids: The module's GPU. Inputs are moved there.
         output_device, dim: Ignored.
-        broadcast_buffers: Whether the buffers of rank 0 replace those of other ranks, except normalization statistics.
+        broadcast_buffers: Whether the buffers of rank 0 replace those of other ranks, except the statistics of
+            torch's BatchNorm and InstanceNorm.
         init_sync: Whether all ranks start from the weights and buffers of rank 0.
         process_group: The ranks that train the model. Default: all.
         bucket_cap_mb: MiB of weights per message. Default: one message.

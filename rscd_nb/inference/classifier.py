@@ -298,7 +298,7 @@ class Classifier:
             except Exception as error:  # a decoder meets anything in files
                 why = f"; {error}" * isinstance(error, ValueError)
                 missing = "HEIF" in problem and find_spec("pillow_heif") is None
-                return Answer(path, {}, problem + ("; to read it: pip install 'rscd-nb[heic]'" if missing else why))
+                return Answer(path, {}, problem + ("; to read it: pip install pillow-heif" if missing else why))
         shares, strange = next(self._judged(image[None], top))
         return Answer(path, shares, turned=bool(images.turned[position]), is_outlier=strange)
 
