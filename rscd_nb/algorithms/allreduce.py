@@ -274,6 +274,11 @@ class AllReduce(Parallel):
         if self.steps > self.sync_steps and self.cfg.sync_every > 1 and self.steps % self.cfg.sync_every == 0:
             average_([in_memory_order(p) for p in self.parameters])
 
+    @property
+    def peer_state_keys(self) -> tuple[str, ...]:
+        "The keys of `state_dict` that an elastic run resets when the workers change: those of the compression."
+        return tuple(self._hook.state_dict()) if self._hook else ()
+
     def state_dict(self) -> dict:
         own = {"optimizers": [self._optim.state_dict()], "schedulers": [self._sched.state_dict()]}
         return super().state_dict() | own | (self._hook.state_dict() if self._hook else {})

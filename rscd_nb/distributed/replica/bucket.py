@@ -248,6 +248,8 @@ class BucketStream(Protocol):
 class GossipBucket(FlatParameters, Renamed):
     "Flat parameters with their compression state and their pending exchange."
 
+    # The keys of `state_dict` that depend on the peers. An elastic run resets them when the workers change.
+    peer_state_keys = ("rounds", "padding", "wire", "pending", "moment", "stream")
     _renamed = {"step_to_mean": "mixing_weight"}
     mix = moved_method("rscd_nb.distributed.engine", "mix_weights")
     send = moved_method("rscd_nb.distributed.engine", "send_weights")
