@@ -97,11 +97,14 @@ website:
           - distributed/compression.ipynb
           - distributed/kernels.ipynb
           - distributed/topology.ipynb
+          - distributed/graphs.ipynb
           - distributed/methods.ipynb
           - distributed/local_sgd.ipynb
       - section: Communication
         contents:
           - distributed/comm/transport.ipynb
+          - distributed/comm/neighbors.ipynb
+          - distributed/comm/lockstep.ipynb
           - distributed/comm/workers.ipynb
           - distributed/comm/link.ipynb
           - distributed/comm/timing.ipynb
@@ -193,6 +196,19 @@ website:
           - scripts/system_calls.ipynb
           - scripts/saved_files.ipynb
           - scripts/rollback.ipynb
+      - section: Update rules
+        contents:
+          - algorithms/update_rule.ipynb
+          - algorithms/baselines/dpsgd.ipynb
+          - algorithms/baselines/qgm.ipynb
+          - algorithms/baselines/gradient_tracking.ipynb
+          - algorithms/baselines/exact_diffusion.ipynb
+          - algorithms/baselines/push_sum.ipynb
+          - algorithms/baselines/relay_sgd.ipynb
+          - algorithms/toy_problems.ipynb
+          - algorithms/rule_strategy.ipynb
+          - algorithms/rule_worker.ipynb
+          - algorithms/rule_state.ipynb
       - section: Training strategies
         contents:
           - algorithms/strategy.ipynb
@@ -200,6 +216,7 @@ website:
           - algorithms/allreduce.ipynb
           - algorithms/decentdp.ipynb
           - algorithms/gossip.ipynb
+          - algorithms/gossip_subclasses.ipynb
           - algorithms/diloco.ipynb
           - algorithms/registry.ipynb
           - algorithms/warm_up.ipynb

@@ -192,8 +192,8 @@ class TrainConfig(_Half):
     val_resize: int = Field(72, ge=8, description="Shorter side before the validation crop, in pixels.")
     val_crop: int = Field(64, ge=8, description="Validation center crop size, in pixels.")
     # strategy
-    strategy: str = Field("allreduce", description="allreduce, decent-dp, gossip, diloco, or FILE.py:CLASS.")
-    topology: str = Field("one-peer-exp", description="For decentralized strategies: complete, ring, one-peer-exp, three-peer-exp (for many workers), alternating-exp-ring, random-matching, hyper-hypercube, or FILE.py:FUNCTION.")
+    strategy: str = Field("allreduce", description="allreduce, decent-dp, gossip, diloco; the update rules qgm, gradient-tracking, exact-diffusion, push-sum, relay-sgd; or FILE.py:CLASS.")
+    topology: str = Field("one-peer-exp", description="For decentralized strategies: complete, ring, one-peer-exp, three-peer-exp (for many workers), alternating-exp-ring, random-matching, hyper-hypercube; the general graphs static-ring, torus, star, binary-tree, directed-exp; or FILE.py:FUNCTION.")
     wire: str = Field("fp32", description="Compression: fp32, bf16, int8, int4, int2; lowrank (gossip, or allreduce as PowerSGD); topk (diloco, as SparseLoCo); sparse (selects streaming gossip); FILE.py:CLASS (gossip). decent-dp supports only fp32.")
     wire_rank: int = Field(2, ge=1, description="Rank of lowrank compression.")
     sync_every: int = Field(1, ge=1, description="Steps between exchanges; above 1, allreduce is local SGD. auto (gossip, diloco): stream fragments on a schedule that follows the link; wire then defaults to int2.")
@@ -212,9 +212,9 @@ class TrainConfig(_Half):
     simulate: int = Field(0, ge=0, description="Workers to simulate in one process; 0 uses real workers.")
     # optimizer and schedule
     optimizer: str = Field("adamw", description="adam, adamw, sgd; decent-dp's accum-adam and accum-adamw; or FILE.py:NAME.")
-    first_moment: Literal["local", "mixed"] = Field("local", description="gossip with order=atc and second_moment shared or sketched: mixed (for label skew) adds the weight change from mixing to the local gradients' mean, and caps each parameter's update RMS at lr.")
-    second_moment: Literal["local", "global", "shared", "sketched"] = Field("local", description="adam and adamw with local steps. local: of the worker's gradients. global: estimated for the mean gradient. shared (gossip, allreduce; for label skew): row and column factors averaged with peers. sketched (gossip whose rounds average all workers): of the peers' mean gradient, from sketches; caps each parameter's update RMS at 2 lr.")
-    correct_noise: bool = Field(False, description="gossip: rescale the gradient norm for Adam and clip_norm to match All-Reduce, so its hyperparameters apply. GossipDataParallel's default.")
+    first_moment: Literal["local", "mixed"] = Field("local", description="gossip with order=atc and second_moment shared or sketched: mixed (for label skew) makes Adam's momentum also follow the peers' updates, and caps each parameter's update RMS at lr.")
+    second_moment: Literal["local", "global", "shared", "sketched"] = Field("local", description="adam and adamw with local steps. local: of the worker's gradients. global: estimated for the mean gradient. shared (gossip, allreduce; for label skew): row and column factors averaged with peers. sketched (gossip whose rounds average all workers): estimated from averaged random projections; caps each parameter's update RMS at 2 lr.")
+    correct_noise: bool = Field(False, description="gossip with second_moment=local: rescale the gradient norm for Adam and clip_norm to match All-Reduce. GossipDataParallel's default.")
     lr: float = Field(2e-3, gt=0, description="Peak learning rate.")
     scale_lr: Literal["none", "sqrt", "linear"] = Field("none", description="Scale lr and min_lr with the worker count in gossip, decent-dp, diloco and local SGD, including initial synchronous steps.")
     weight_decay: float = Field(0.05, ge=0, description="Not applied to norms and biases.")

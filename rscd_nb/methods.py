@@ -100,6 +100,16 @@ def own_name(
     "The part of FILE.py:NAME that a reader wants to see."
     return name.rpartition(":")[2]
 
+# %% ../nbs/02_methods.ipynb #f9017e9c
+BASELINES = {  # the built-in update rules
+    "qgm": Look("quasi-global momentum", ("#AA4499", "#D08FC5")),
+    "gradient-tracking": Look("gradient tracking", ("#117733", "#5FAF7A")),
+    "exact-diffusion": Look("exact diffusion", ("#999933", "#C2C270")),
+    "push-sum": Look("push-sum", ("#CC6677", "#E3A5AF")),
+    "relay-sgd": Look("RelaySGD", ("#44AA99", "#2A6E62")),
+}
+LOOKS.update(BASELINES)
+
 # %% ../nbs/02_methods.ipynb #ec19844a
 def look_of(
     strategy: str,  # as in a configuration
@@ -186,6 +196,7 @@ _METHODS = {  # how a key or label names a method -> its entry in LOOKS; the fir
     "decent-dp(?:'s rule)?": "decent-dp",
     "GossipDataParallel|[Gg]ossip": "gossip",
     "compute only": "none",
+    **{look.label: name for name, look in BASELINES.items()},
 }
 _METHOD = re.compile(rf"\b(?:{'|'.join(f'({names})' for names in _METHODS)})\b")
 _SETTINGS = {  # in a key -> for a reader

@@ -45,6 +45,7 @@ def _arguments(field: str, part: Any) -> dict[str, Any]:
     "The default of each keyword argument after the fixed ones."
     with suppress(TypeError, ValueError):  # it has no signature
         (count, reserved), arguments = _FIXED[field], inspect.signature(part).parameters.values()
+        count = getattr(part, "_fixed_arguments", count)
         later = [a for k, a in enumerate(arguments) if k >= count or a.kind is a.KEYWORD_ONLY]
         named = [a for a in later if a.kind in (a.POSITIONAL_OR_KEYWORD, a.KEYWORD_ONLY)]
         return {a.name: a.default for a in named if a.name not in reserved}
@@ -72,18 +73,22 @@ def _attributes(part: Any) -> dict[str, Any]:
     return {name: getattr(part, name, inspect.Parameter.empty if name in required else None) for name in names}
 
 # %% ../nbs/base/parts.ipynb #1728924c
-def with_params(cfg: DataConfig | TrainConfig, field: str, part: Any) -> Any:
-    "A part with the values of `cfg.params` that it takes. A class gets a subclass, and so stays unchanged."
-    if not (cfg.params and field in cfg.own_parts):
-        return part
-    keywords = {name: cfg.params[name] for name in _arguments(field, part) if name in cfg.params}
+def bind_params(field: str, part: Any, params: Mapping[str, Any]) -> tuple[Any, set[str]]:
+    "A part with the values that it takes, and the names of the others. A class gets a subclass, and stays unchanged."
+    keywords = {name: params[name] for name in _arguments(field, part) if name in params}
+    members = {name: params[name] for name in _attributes(part) if name in params and name not in keywords}
+    unused = {*params} - {*keywords, *members}
     if not isinstance(part, type):
-        return partial(part, **keywords)
-    members = {name: cfg.params[name] for name in _attributes(part) if name in cfg.params and name not in keywords}
+        return partial(part, **keywords), unused
     if keywords:
         members["__init__"] = partialmethod(part.__init__, **keywords)
     declared = {name: value for name, value in vars(part).items() if name in ("supported_options", "__module__")}
-    return type(part.__name__, (part,), declared | members) if members else part
+    return type(part.__name__, (part,), declared | members) if members else part, unused
+
+
+def with_params(cfg: DataConfig | TrainConfig, field: str, part: Any) -> Any:
+    "A configured part with the values of `cfg.params` that it takes."
+    return bind_params(field, part, cfg.params)[0] if cfg.params and field in cfg.own_parts else part
 
 
 def load_part(cfg: DataConfig | TrainConfig, field: str) -> Any:  # raises UserError

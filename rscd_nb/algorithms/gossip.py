@@ -17,6 +17,7 @@ from loguru import logger
 from torch import Tensor, nn
 from torch.profiler import record_function
 
+from .gossip_subclasses import Meter, MeteredExchange, UnsavedState, warn_of_distributed_calls
 from .strategy import Parallel
 from ..config import SHARED, TrainConfig
 from ..core import UserError, is_own
@@ -31,7 +32,7 @@ from ..distributed.replica.noise import remembers_squares
 from ..distributed.replica.options import GossipOptions
 from ..distributed.streaming.stream_engine import StreamEngine
 from ..distributed.streaming.stream_mean import stream_means
-from ..distributed.topology import Topology, make_topology
+from ..distributed.topology import TOPOLOGIES, Topology, make_topology
 from ..distributed.wrapper.buffer_broadcast import restoring_buffers
 from ..models.model import empty_batch
 from ..models.optim import SharedAdam
@@ -151,6 +152,7 @@ class Gossip(Parallel):
     engine_class = GossipEngine
     _mean: GradientMean | None = None  # averages gradients within a machine
     _is_reduced = False  # whether this step's gradients have been averaged
+    _unsaved: UnsavedState | None = None
 
     def __init__(self, model: nn.Module, cfg: TrainConfig, steps_per_epoch: int, world: World) -> None:
         super().__init__(model, cfg, steps_per_epoch, world)
@@ -171,6 +173,18 @@ class Gossip(Parallel):
                 logger.info(f"gossip between {len(sizes)} machines with {', '.join(map(str, sizes))} workers")
             elif world.rank == 0:
                 logger.info("all workers are on one machine: they use All-Reduce, without gossip")
+        self._meter = Meter()
+        if is_own(cfg.strategy):
+            self._watch_subclass(channels)
+
+    def _watch_subclass(self, channels: int) -> None:
+        for bucket in self.buckets:
+            own = range(bucket.channel, bucket.channel + channels)
+            metered: Any = MeteredExchange(bucket.exchange, self._meter, own, channels * len(self.buckets))
+            bucket.exchange = metered
+        if self.world.rank == 0:
+            warn_of_distributed_calls(type(self))
+            self._unsaved = UnsavedState(self) if type(self).state_dict is Gossip.state_dict else None
 
     def _options(self) -> GossipOptions:
         options = GossipOptions.from_config(self.cfg)
@@ -191,10 +205,11 @@ class Gossip(Parallel):
     @classmethod
     def usable_topology(cls, cfg: TrainConfig, world_size: int, workers_per_node: int) -> Topology:
         "`topology_of`, or a ring if an elastic run has a number of workers that it does not support."
+        user = "train.between machines" if cfg.between == "machines" else "a subclass of Gossip"
         try:
-            return cls.topology_of(cfg, world_size, workers_per_node)
+            return cls.topology_of(cfg, world_size, workers_per_node).require_groups(user)
         except UserError:
-            if is_own(cfg.topology) or not workers_may_change():
+            if cfg.topology not in TOPOLOGIES or not workers_may_change():
                 raise
             return make_topology("ring", world_size)
 
@@ -276,6 +291,8 @@ class Gossip(Parallel):
         return self.model(images)
 
     def backward(self, loss: Tensor) -> None:
+        if self._unsaved:
+            self._unsaved.before_step(self)
         if not self._accumulating and self.steps >= self.cfg.full_sync_steps:
             self.early_updates.begin_step()
         super().backward(loss)
@@ -284,7 +301,8 @@ class Gossip(Parallel):
     def _reduce_gradients(self) -> None:
         if self.averages_gradients and not self._is_reduced:
             average_(self.gradient_scale.of_all)  # simulated workers have the mean already
-            self.engine.bytes_sent += int(ring_factor(self.world.size) * self._model_bytes)
+            self.engine.bytes_sent += (sent := int(ring_factor(self.world.size) * self._model_bytes))
+            self._meter.bytes += sent
             self._is_reduced = True
 
     @torch.no_grad()
@@ -353,13 +371,20 @@ class Gossip(Parallel):
 
     @property
     def bytes_sent(self) -> float:
-        return self.engine.bytes_sent
+        return max(self.engine.bytes_sent, self._meter.bytes)  # a subclass may have counted its own messages
+
+    def worker_metrics(self) -> list[dict[str, float]]:
+        is_custom = is_own(self.cfg.strategy) or is_own(self.cfg.topology)
+        return [{"bytes_sent": self.bytes_sent}] * is_custom
 
     # Checkpoints
 
     def state_dict(self) -> dict:
         buckets = [bucket.state_dict() for bucket in self.buckets]  # first, because it waits for pending exchanges
-        state = super().state_dict() | {"buckets": buckets, "bytes_sent": self.engine.bytes_sent}
+        sent = max(self.engine.bytes_sent, self._meter.bytes)
+        state = super().state_dict() | {"buckets": buckets, "bytes_sent": sent}
+        if self._unsaved:
+            self._unsaved.warn(self)
         if self.machines:
             state["machines"] = list(self.machines)
         if self.cfg.correct_noise:
@@ -376,7 +401,7 @@ class Gossip(Parallel):
         super().load_state_dict(state)
         for bucket, saved in zip(self.buckets, state["buckets"]):
             bucket.load_state_dict(saved | {"steps": self.steps})
-        self.engine.bytes_sent = state["bytes_sent"]
+        self.engine.bytes_sent = self._meter.bytes = state["bytes_sent"]
         self.engine.load_noise(state.get("noise"))
 
     def begin_messages(self) -> None:

@@ -9,15 +9,24 @@ __all__ = ['STRATEGIES', 'find_strategy', 'check_strategy', 'make_parallel']
 from torch import nn
 
 from .allreduce import AllReduce
+from .baselines.dpsgd import DPSGD
+from .baselines.exact_diffusion import ExactDiffusion
+from .baselines.gradient_tracking import GradientTracking
+from .baselines.push_sum import PushSum
+from .baselines.qgm import QuasiGlobalMomentum
+from .baselines.relay_sgd import RelaySGD
 from .decentdp import DecentDP
 from .diloco import DiLoCo
 from .gossip import Gossip
+from .rule_strategy import RuleParallel
 from .strategy import Parallel
+from .update_rule import UpdateRule
 from ..config import TrainConfig
-from ..core import UserError, find
+from ..core import UserError, find, is_own
 from ..distributed.comm.process_group import World, gather
 from ..distributed.comm.transport import count_machines, count_workers, whereabouts
 from ..distributed.compression import find_wire
+from ..distributed.graphs import GRAPHS
 from ..distributed.replica.options import rounds_for
 from ..distributed.topology import TOPOLOGIES
 from ..parts import with_params
@@ -28,22 +37,44 @@ STRATEGIES: dict[str, type[Parallel]] = {
     "gossip": Gossip,
     "diloco": DiLoCo,
 }
+_RULES: dict[str, type[UpdateRule]] = {
+    "qgm": QuasiGlobalMomentum,
+    "gradient-tracking": GradientTracking,
+    "exact-diffusion": ExactDiffusion,
+    "push-sum": PushSum,
+    "relay-sgd": RelaySGD,
+}
 
 # %% ../../nbs/algorithms/registry.ipynb #e2f61e79
 def find_strategy(name: str) -> type[Parallel]:
-    "The class for a name in `STRATEGIES`, or for `FILE.py:CLASS`. Raises `UserError` if there is none."
-    strategy = find("train.strategy", name, STRATEGIES)
+    "The class for a built-in name, or for `FILE.py:CLASS`. Raises `UserError` if there is none."
+    strategy = find("train.strategy", name, _RULES | STRATEGIES)
+    if isinstance(strategy, type) and issubclass(strategy, UpdateRule):
+        return RuleParallel.of(strategy)
     if not (isinstance(strategy, type) and issubclass(strategy, Parallel)):
         raise UserError(
             f"train.strategy {name} is not a subclass of rscd_nb.algorithms.strategy.Parallel; "
-            "derive your class from it, or from rscd_nb.algorithms.gossip.Gossip."
+            "derive your class from rscd_nb.algorithms.update_rule.UpdateRule."
         )
     return strategy
 
 # %% ../../nbs/algorithms/registry.ipynb #c5eb21f1
 def strategy_of(cfg: TrainConfig) -> type[Parallel]:
     "The configured strategy, with its values of `train.params`."
-    return with_params(cfg, "strategy", find_strategy(cfg.strategy))
+    strategy = find_strategy(cfg.strategy)
+    if issubclass(strategy, RuleParallel):
+        return RuleParallel.of(with_params(cfg, "strategy", strategy.rule))
+    return with_params(cfg, "strategy", strategy)
+
+
+def strategy_for(cfg: TrainConfig, world_size: int, workers_per_node: int) -> type[Parallel]:
+    "`strategy_of`, except that gossip on a general graph is the update rule D-PSGD."
+    if cfg.strategy != "gossip":
+        return strategy_of(cfg)
+    is_general = cfg.topology in GRAPHS.keys() - TOPOLOGIES.keys()
+    if is_own(cfg.topology) and cfg.between == "workers":
+        is_general = bool(Gossip.topology_of(cfg, world_size, workers_per_node).weights)
+    return RuleParallel.of(DPSGD) if is_general else strategy_of(cfg)
 
 # %% ../../nbs/algorithms/registry.ipynb #eab97b2f
 def resolve_rounds(
@@ -52,7 +83,7 @@ def resolve_rounds(
     "Replace `rounds_per_step='auto'` by a number. Strategies without rounds keep it, and reject it in `check`."
     if cfg.rounds_per_step != "auto":
         return cfg
-    strategy = strategy_of(cfg)
+    strategy = strategy_for(cfg, world_size, workers_per_node)
     if not issubclass(strategy, Gossip) or strategy.supported_options.get("rounds_per_step") == (1,):
         return cfg
     if cfg.order != "atc":
@@ -66,13 +97,14 @@ def resolve_rounds(
 def check_strategy(cfg: TrainConfig, world_size: int, workers_per_node: int) -> None:
     "Raise `UserError` if the strategy, compression, topology and number of workers are incompatible."
     find_wire(cfg.wire)
-    find("train.topology", cfg.topology, TOPOLOGIES)
-    strategy_of(cfg).check(resolve_rounds(cfg, world_size, workers_per_node), world_size, workers_per_node)
+    find("train.topology", cfg.topology, GRAPHS | TOPOLOGIES)
+    strategy = strategy_for(cfg, world_size, workers_per_node)
+    strategy.check(resolve_rounds(cfg, world_size, workers_per_node), world_size, workers_per_node)
 
 # %% ../../nbs/algorithms/registry.ipynb #acca8d8b
 def make_parallel(model: nn.Module, cfg: TrainConfig, steps_per_epoch: int, world: World) -> Parallel:
     "Wrap a model in the configured strategy, or in All-Reduce if there are fewer than its `min_workers`."
-    strategy = strategy_of(cfg)
+    strategy = strategy_for(cfg, world.size, cfg.workers_per_node or world.local_size)
     if world.size < strategy.min_workers:
         return AllReduce(model, cfg, steps_per_epoch, world)
     counts = cfg.rounds_per_step == "auto" and cfg.between == "machines" and not cfg.workers_per_node

@@ -8,8 +8,8 @@ __all__ = ['MOMENTS', 'Simulated', 'SimulatedGossip', 'SimulatedMachines', 'Alon
 
 # %% ../../nbs/algorithms/simulate.ipynb #8fb1ccca
 import re
-from collections.abc import Generator, Iterable, Iterator, Sequence
-from contextlib import closing, contextmanager, nullcontext
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from pathlib import Path
 from typing import cast
 
@@ -19,12 +19,15 @@ from torch import Tensor, nn
 from .allreduce import ROUNDED, AllReduce, allreduce_bytes
 from .decentdp import DecentDP, messages_a_step
 from .gossip import Bucket, Gossip, wire_of
-from .registry import make_parallel, resolve_rounds, strategy_of
+from .gossip_subclasses import refusing_collectives
+from .registry import make_parallel, resolve_rounds, strategy_for, strategy_of
+from .rule_strategy import RuleParallel
 from .strategy import Parallel, copy_of
 from ..config import TrainConfig
-from ..core import UserError
+from ..core import UserError, is_own
 from ..distributed.comm.devices import is_gpu
 from ..distributed.comm.hierarchical import SimulatedHierarchy
+from ..distributed.comm.lockstep import Lockstep
 from ..distributed.comm.process_group import World
 from ..distributed.comm.transport import equal_machines
 from ..distributed.compression import lay_out
@@ -131,6 +134,11 @@ class Simulated(Parallel):
         "End a step after the last turn. Yields each replica that still has to be updated."
         raise NotImplementedError
 
+    def _custom_code(self) -> AbstractContextManager:
+        "A context for the code of a user's strategy, except in the steps that average gradients."
+        is_checked = is_own(self.cfg.strategy) and not 0 < self.cfg.full_sync_steps >= self.steps
+        return refusing_collectives(self.cfg.strategy) if is_checked else nullcontext()
+
     @contextmanager
     def _turn(self, rank: int) -> Generator[Parallel]:
         "A worker's replica, ready for its batch."
@@ -138,6 +146,7 @@ class Simulated(Parallel):
         replica, is_last = self.virtual[rank // each], rank % each == each - 1
         with (
             self.draws.of(rank),
+            self._custom_code(),
             self._sharers.of(rank, replica) if self._sharers else nullcontext(),
             nullcontext() if is_last and not self._defers_updates() else replica.no_sync(),
             closing(replica.gradient_watch),
@@ -147,7 +156,7 @@ class Simulated(Parallel):
     def _deferred_updates(self) -> Iterator[Parallel]:
         all_finite = self.cfg.precision != "fp16" or all(r.gradient_scale.norm().isfinite() for r in self.virtual)
         for replica in self.virtual:
-            with replica.deferred_update(all_finite):
+            with replica.deferred_update(all_finite), self._custom_code():
                 yield replica
 
     def local_workers(
@@ -237,6 +246,9 @@ class Simulated(Parallel):
     def lr(self) -> float:
         return self.virtual[0].lr
 
+    def worker_metrics(self) -> list[dict[str, float]]:
+        return [metrics for replica in self.virtual for metrics in replica.worker_metrics()]
+
     def state_dict(self) -> dict:
         own = {"draws": self.draws.states, "workers": [replica.state_dict() for replica in self.virtual]}
         return super().state_dict() | own | ({"buffers": self._sharers.buffers} if self._sharers else {})
@@ -312,6 +324,39 @@ class SimulatedMachines(SimulatedGossip):
         as_one = {"between": "workers", "workers_per_node": 1, "accumulate": self.cfg.accumulate * self._summed}
         cfg = self.cfg.model_copy(update=as_one)
         return self._copies(strategy_of(cfg), cfg, self.workers // self._summed)
+
+# %% ../../nbs/algorithms/simulate.ipynb #c23a3c6e
+class SimulatedRule(Simulated):
+    "Simulated workers that train by an update rule."
+
+    def _new_replicas(self) -> list[Parallel]:
+        replicas = self._copies(_strategy(self.cfg), self.cfg, self.workers)
+        self._rules = cast(list[RuleParallel], replicas)
+        self.topology = self._rules[0].topology
+        return replicas
+
+    def _in_lockstep(self, workers: list[Callable[[], None]]) -> None:
+        with self._custom_code():
+            cast(Lockstep, self._rules[0].worker.transport).run(workers, self.draws.of)
+
+    @contextmanager
+    def _turn(self, rank: int) -> Generator[Parallel]:
+        if rank == 0:
+            self._in_lockstep([replica.begin_step for replica in self._rules])
+        with super()._turn(rank) as replica:
+            yield replica
+
+    def _communicate(self) -> Iterator[Parallel]:
+        yield from self._deferred_updates()
+        self._in_lockstep([replica.end_step for replica in self._rules])
+
+    @property
+    def bytes_sent(self) -> float:
+        return sum(replica.bytes_sent for replica in self.virtual) / self.workers
+
+
+def _strategy(cfg: TrainConfig) -> type[Parallel]:
+    return strategy_for(cfg, cfg.simulate or 1, cfg.workers_per_node or cfg.simulate)
 
 # %% ../../nbs/algorithms/simulate.ipynb #90dad997
 class Alone(Parallel):
@@ -429,7 +474,9 @@ class SimulatedAllReduce(Simulated):
 # %% ../../nbs/algorithms/simulate.ipynb #1135b90f
 def simulation(cfg: TrainConfig) -> type[Simulated]:
     "The class that simulates the configured strategy. Raises `UserError` if there is none."
-    strategy = strategy_of(cfg)
+    strategy = _strategy(cfg)
+    if issubclass(strategy, RuleParallel):
+        return SimulatedRule
     if strategy is AllReduce or cfg.simulate < strategy.min_workers:
         return SimulatedLocalSGD if cfg.sync_every > 1 else SimulatedAllReduce
     if cfg.between == "machines":
@@ -438,7 +485,7 @@ def simulation(cfg: TrainConfig) -> type[Simulated]:
         return SimulatedGossip
     raise UserError(
         f"train.strategy {cfg.strategy} cannot be simulated; "
-        "derive it from rscd_nb.algorithms.gossip.Gossip, or train with real workers: leave out --simulate."
+        "derive it from rscd_nb.algorithms.update_rule.UpdateRule, or train with real workers: leave out --simulate."
     )
 
 # %% ../../nbs/algorithms/simulate.ipynb #d89cf2ad
@@ -463,6 +510,8 @@ def memory_needed(model: nn.Module, cfg: TrainConfig) -> int:
         machines = n // (cfg.workers_per_node or n) if cfg.between == "machines" else n
         errors = (machines + 1) * (2 if cfg.precision == "fp16" else 1)  # with the copies for an overflow
         return 3 * weights + moments + (errors + 2) * weights * (cfg.wire in ROUNDED)
+    if kind is SimulatedRule:  # weights, gradient, update, mixed weights, and an estimate for the rule's own
+        return n * ((4 if cfg.strategy == "gossip" else 8) * weights + moments) + weights
     if kind is SimulatedLocalSGD:
         return n * (2 * weights + moments) + weights
     per_node = cfg.workers_per_node or n

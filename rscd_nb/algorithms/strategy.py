@@ -374,6 +374,10 @@ class Parallel(Renamed):
         "Payload bytes that this worker has sent. Computed from a formula where a library sends them."
         return 0.0
 
+    def worker_metrics(self) -> list[dict[str, float]]:
+        "`bytes_sent` and logged values of each worker in this process. Empty if rank 0's bytes stand for all."
+        return []
+
     @property
     def _model_bytes(self) -> int:
         return sum(p.numel() * p.element_size() for p in self.parameters)

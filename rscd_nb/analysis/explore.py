@@ -11,6 +11,7 @@ import html
 import io
 import weakref
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from threading import Event, RLock, Thread
 from types import SimpleNamespace
@@ -27,6 +28,7 @@ from .legends import run_labels
 from .runs import Run, load_runs, read_metrics
 from ..config import TrainConfig, read_toml
 from ..core import UserError, read_json
+from ..distributed.graphs import GRAPHS
 from ..distributed.topology import TOPOLOGIES, Topology, draw_rounds, make_topology, mix_only
 from ..jobs.progress import run_states
 from ..methods import explain_name, in_words, line_styles
@@ -87,8 +89,9 @@ def draw_step(
     "A step's meetings, its mixing matrix, and the workers' distance to their mean before and after it."
     fig = _Picture(figsize=(10, 3.1), layout="constrained")
     meetings, matrix, decay = fig.subplots(1, 3, width_ratios=(1, 1.15, 1.5))
-    draw_rounds(Topology(topology.name, topology.world_size, (topology.groups(step),)), [meetings])
-    meetings.set_title(f"groups at step {step}", fontsize=10)
+    k = step % len(topology.rounds)
+    draw_rounds(replace(topology, rounds=topology.rounds[k:], weights=topology.weights[k:]), [meetings])
+    meetings.set_title(f"{'graph' if topology.weights else 'groups'} at step {step}", fontsize=10)
     image = matrix.imshow(topology.mixing_matrix(step), vmin=0, cmap="cividis")
     fig.colorbar(image, ax=matrix, label="weight", shrink=0.85)
     matrix.set(xlabel="worker j", ylabel="worker i")
@@ -123,7 +126,7 @@ def topology_explorer(
     wide = {"layout": widgets.Layout(width="380px")}
     slider = wide | {"continuous_update": False}
     c = SimpleNamespace(
-        topology=widgets.Dropdown(options=list(TOPOLOGIES), value=name, description="topology", **wide),
+        topology=widgets.Dropdown(options=[*TOPOLOGIES, *GRAPHS], value=name, description="topology", **wide),
         own=widgets.Text(description="or your own", placeholder="FILE.py:FUNCTION", **slider),
         workers=widgets.IntSlider(workers, 2, 32, description="workers", **slider),
         per_node=widgets.IntSlider(2, 1, 16, description="per node", **slider),

@@ -243,6 +243,8 @@ def _fitting(arms: list[Arm], machines: Machines) -> tuple[list[Arm], list[str]]
     fit, said = [], []
     for arm in arms:
         try:
+            if arm.runs[0].record.get("update_rule"):
+                raise UserError("an update rule has no forecast of its step time; compare it with rscd report.")
             if traffic := traffic_of(arm.rule):
                 make_topology(traffic.topology, machines.workers, machines.per_node)
             fit.append(arm)

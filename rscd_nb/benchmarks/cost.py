@@ -137,7 +137,7 @@ def times_sent(
         return traffic.rounds
     if traffic.inside:  # one worker sends for a machine
         workers, per_node = workers // per_node, 1
-    rounds = make_topology(traffic.topology, workers, per_node).rounds
+    rounds = make_topology(traffic.topology, workers, per_node).require_groups("a forecast").rounds
     return traffic.rounds * sum(len(g) * _factor(len(g), traffic.sums) for groups in rounds for g in groups) / workers / len(rounds)
 
 
@@ -160,7 +160,7 @@ def message_from(
 def _rounds(topology: str, workers: int, per_node: int) -> tuple[frozenset[tuple[int, int]], ...]:
     "For each round: sizes of groups with the number of streams that share their busiest link, 0 inside a node."
     found = []
-    for groups in make_topology(topology, workers, per_node).rounds:
+    for groups in make_topology(topology, workers, per_node).require_groups("a forecast").rounds:
         nodes = [{rank // per_node for rank in group} for group in groups]
         streams = [0] * (workers // per_node)
         for touched in nodes:

@@ -10,11 +10,12 @@ import math
 import os
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from ..core import UserError, find, is_own
+from .graphs import GRAPHS, as_matrix, check_matrices, second_eigenvalue, wrong_sum
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -22,15 +23,26 @@ if TYPE_CHECKING:
 # %% ../../nbs/distributed/topology.ipynb #f313b8fb
 @dataclass(frozen=True)
 class Topology:
-    "A periodic sequence of rounds, each of which partitions the ranks into groups that average their weights."
+    "A periodic sequence of rounds, each with groups that average their weights, or with a weighted graph."
 
     name: str
     world_size: int
     rounds: tuple[tuple[tuple[int, ...], ...], ...]  # rounds[t % len(rounds)] divides the ranks into groups
+    # Only for a general graph: `rounds` then lists the nonzero entries (i, j) of each matrix, and this their values.
+    weights: tuple[tuple[float, ...], ...] = ()
+
+    def require_groups(self, user: str) -> "Topology":
+        "Return the topology. Raises `UserError`, which names `user`, if it is a general graph."
+        if self.weights:
+            raise UserError(
+                f"topology {self.name} is a general graph, but {user} needs disjoint groups; choose one such as "
+                "ring, or use rscd train with train.between=workers and strategy gossip or an UpdateRule."
+            )
+        return self
 
     def groups(self, step: int) -> tuple[tuple[int, ...], ...]:
         "Return the groups of a step, counted from 0. They contain every rank exactly once."
-        return self.rounds[step % len(self.rounds)]
+        return self.require_groups("the gossip engine").rounds[step % len(self.rounds)]
 
     def peers(self, rank: int, step: int) -> tuple[int, ...]:
         "Return the ranks that `rank` averages with at a step, including itself."
@@ -40,9 +52,13 @@ class Topology:
         "Return all groups of two or more that contain `rank`."
         return sorted({g for t in range(len(self.rounds)) if len(g := self.peers(rank, t)) > 1})
 
-    def mixing_matrix(self, step: int) -> np.ndarray:  # (world_size, world_size), rows and columns sum to 1
+    def mixing_matrix(self, step: int) -> np.ndarray:  # (world_size, world_size)
         "Return the mixing matrix of a step: entry (i, j) is the weight of rank j's model in rank i's average."
         matrix = np.zeros((self.world_size, self.world_size))
+        if self.weights:
+            k = step % len(self.rounds)
+            matrix[tuple(zip(*self.rounds[k]))] = self.weights[k]
+            return matrix
         for group in self.groups(step):
             matrix[np.ix_(group, group)] = 1 / len(group)
         return matrix
@@ -56,7 +72,10 @@ class Topology:
 
     def spectral_gap(self) -> float:  # in [0, 1]; 1: consensus is reached exactly
         "Return the spectral gap per round: 1 - (second-largest singular value of `period_matrix()`)^(1/period)."
-        deviation = self.period_matrix() - 1 / self.world_size
+        product = self.period_matrix()
+        if wrong_sum(product, "row") or wrong_sum(product, "column"):  # singular values may then exceed 1
+            return 1 - second_eigenvalue(product) ** (1 / len(self.rounds))
+        deviation = product - 1 / self.world_size
         return float(1 - np.linalg.norm(deviation, 2).clip(0, 1) ** (1 / len(self.rounds)))
 
 # %% ../../nbs/distributed/topology.ipynb #ef187f28
@@ -163,41 +182,64 @@ TOPOLOGIES = {
 }
 
 # %% ../../nbs/distributed/topology.ipynb #155474d5
-def _own_rounds(name: str, function: Callable, n: int, per_node: int) -> _Rounds:
-    "Call a custom topology function, and validate its rounds."
-    call = f"{name.rpartition(':')[2]}({n}, {per_node})"
+def _of_matrices(name: str, matrices: Sequence[np.ndarray]) -> Topology:
+    entries = tuple(tuple(map(tuple, np.argwhere(matrix).tolist())) for matrix in matrices)
+    weights = tuple(tuple(matrix[matrix != 0].tolist()) for matrix in matrices)
+    return Topology(os.path.basename(name), len(matrices[0]), entries, weights)
 
-    def draw() -> _Rounds:
-        return [[tuple(sorted(map(int, group))) for group in groups if len(group)] for groups in function(n, per_node)]
 
-    try:
-        rounds, again = draw(), draw()
-    except UserError:
-        raise
-    except Exception as e:
-        raise UserError(
-            f"topology {name}: {call} must return a list of rounds, each a list of groups of ranks, but: {e}."
-        ) from None
-    if again != rounds:
-        raise UserError(
-            f"topology {name}: {call} returns other groups every time, but every worker calls it for itself; "
-            "draw them with a fixed seed, as from numpy.random.default_rng(0)."
-        )
+def _of_groups(name: str, n: int, rounds: _Rounds) -> Topology:
+    return Topology(os.path.basename(name), n, tuple(tuple(map(tuple, groups)) for groups in rounds))
+
+
+def _of_result(name: str, n: int, result: Any) -> Topology:
+    "Validate what a custom topology function has returned."
+    matrices, rounds = [], []
+    for one in result if as_matrix(result, n) is None else [result]:
+        if (matrix := as_matrix(one, n)) is not None:
+            matrices.append(matrix)
+        else:
+            rounds.append([tuple(sorted(map(int, group))) for group in one if len(group)])
+    if matrices and rounds:
+        raise UserError(f"topology {name} returns both graphs and groups; give all rounds in one form.")
+    if matrices:
+        check_matrices(name, matrices, n)
+        return _of_matrices(name, matrices)
     wrong = [t for t, groups in enumerate(rounds) if sorted(i for group in groups for i in group) != list(range(n))]
     if wrong or not rounds:
         found = f"round {wrong[0]} is {rounds[wrong[0]]}" if wrong else "there is none"
         raise UserError(f"topology {name}: every round must hold every rank from 0 to {n - 1} once, but {found}.")
-    return rounds
+    return _of_groups(name, n, rounds)
+
+# %% ../../nbs/distributed/topology.ipynb #f75a5d68
+def _custom(name: str, function: Callable, n: int, per_node: int) -> Topology:
+    "Call a custom topology function twice, to see that it is deterministic."
+    call = f"{name.rpartition(':')[2]}({n}, {per_node})"
+    try:
+        topology, again = (_of_result(name, n, function(n, per_node)) for _ in range(2))
+    except UserError:
+        raise
+    except Exception as e:
+        raise UserError(
+            f"topology {name}: {call} must return a list of rounds, each a list of groups of ranks, "
+            f"or networkx graphs or mixing matrices, but: {e}."
+        ) from None
+    if again != topology:
+        raise UserError(
+            f"topology {name}: {call} returns other {'edges' if again.weights else 'groups'} every time, but every "
+            "worker calls it for itself; draw them with a fixed seed, as from numpy.random.default_rng(0)."
+        )
+    return topology
 
 # %% ../../nbs/distributed/topology.ipynb #470163b7
 def make_topology(
-    name: str | Callable,  # one of TOPOLOGIES, FILE.py:FUNCTION, or such a function
+    name: str | Callable,  # a built-in name, FILE.py:FUNCTION, or such a function
     world_size: int,
     workers_per_node: int | None = None,  # None: all on one node
 ) -> Topology:  # raises UserError for an impossible size
     "Build a topology for `world_size` workers. A single worker has no peers in any topology."
     if isinstance(name, str):
-        function, is_custom = find("topology", name, TOPOLOGIES), is_own(name)
+        function, is_custom = find("topology", name, GRAPHS | TOPOLOGIES), is_own(name)
     else:
         function, is_custom, name = name, True, str(getattr(name, "__name__", "custom"))
     per_node = workers_per_node or world_size
@@ -208,15 +250,28 @@ def make_topology(
             f"topology {name} needs nodes of equal size, "
             f"but {world_size} workers do not divide into nodes of {per_node}."
         )
-    rounds = _own_rounds(name, function, world_size, per_node) if is_custom else function(world_size, per_node)
-    return Topology(os.path.basename(name), world_size, tuple(tuple(map(tuple, groups)) for groups in rounds))
+    if is_custom:
+        return _custom(name, function, world_size, per_node)
+    if name in TOPOLOGIES:
+        return _of_groups(name, world_size, TOPOLOGIES[name](world_size, per_node))
+    return _of_matrices(name, GRAPHS[name](world_size, per_node))
 
 # %% ../../nbs/distributed/topology.ipynb #f353f0c2
+def _draw_edges(ax: "Axes", matrix: np.ndarray, x: np.ndarray, y: np.ndarray, radius: float) -> None:
+    "A line for each undirected edge, and an arrow towards the receiver for each directed one."
+    for i, j in np.argwhere(matrix):
+        if not matrix[j, i]:
+            arrow = dict(arrowstyle="-|>", color="C0", lw=1, shrinkA=radius, shrinkB=radius, mutation_scale=8)
+            ax.annotate("", (x[i], y[i]), (x[j], y[j]), arrowprops=arrow, zorder=1)
+        elif i < j:
+            ax.plot(x[[i, j]], y[[i, j]], color="C0", lw=1.2, zorder=1)
+
+
 def draw_rounds(
     topology: Topology,
     axes: Sequence["Axes"] | np.ndarray | None = None,  # one per round; None: a new figure
 ) -> Sequence["Axes"] | np.ndarray:
-    "Draw the groups of each round, and return the axes."
+    "Draw the groups or the graph of each round, and return the axes."
     import matplotlib.pyplot as plt
 
     n, rounds = topology.world_size, topology.rounds
@@ -225,12 +280,14 @@ def draw_rounds(
     angle = np.pi / 2 - 2 * np.pi * np.arange(n) / n
     x, y = np.cos(angle), np.sin(angle)
     for t, (ax, groups) in enumerate(zip(axes, rounds)):
-        for k, group in enumerate(groups):
+        for k, group in enumerate(() if topology.weights else groups):
             for i in group:
                 for j in group:
                     if i < j:
                         ax.plot(x[[i, j]], y[[i, j]], color=plt.cm.tab10(k % 10), lw=1.5, zorder=1)
         area = min(170, 1200 / n)  # smaller with many workers, to keep the edges visible
+        if topology.weights:
+            _draw_edges(ax, topology.mixing_matrix(t), x, y, area**0.5 / 2)
         ax.scatter(x, y, s=area, color="white", edgecolors="0.3", zorder=2)
         for i in range(n):
             ax.text(x[i], y[i], str(i), ha="center", va="center", fontsize=8 if n <= 8 else 6, zorder=3, color="black")
@@ -240,6 +297,16 @@ def draw_rounds(
     return axes
 
 # %% ../../nbs/distributed/topology.ipynb #7d91c922
+def _mix_on_graph(topology: Topology, x: np.ndarray, steps: int, noise: float, rng: np.random.Generator) -> np.ndarray:
+    "Divides by the weights of push-sum, which stay 1 if the rows sum to 1."
+    distances, w = [1.0], np.ones((len(x), 1))
+    for t in range(steps):
+        matrix = topology.mixing_matrix(t)
+        x, w = matrix @ x + noise * rng.standard_normal(x.shape), matrix @ w
+        distances.append((x / w).var(0).mean() ** 0.5)
+    return np.array(distances)
+
+
 def mix_only(
     topology: Topology,
     steps: int,
@@ -251,6 +318,8 @@ def mix_only(
     rng = np.random.default_rng(seed)
     x = rng.normal(size=(topology.world_size, dim)).astype(np.float32)
     x /= np.linalg.norm(x - x.mean(0)) / np.sqrt(x.size)
+    if topology.weights:
+        return _mix_on_graph(topology, x, steps, noise, rng)
     orders = [np.concatenate(groups) for groups in topology.rounds]
     sizes = [np.array([len(g) for g in groups]) for groups in topology.rounds]
     starts = [np.cumsum(s) - s for s in sizes]

@@ -99,8 +99,10 @@ def settings_for_machines(
     machines: str,  # as on the command line
 ) -> list[str]:  # overrides; raises UserError
     "What suits several machines: with gossip they average gradients inside, and a ring takes any number of them."
+    from rscd_nb.distributed.graphs import GRAPHS
+
     least, most = fewest_and_most(machines)
-    if cfg.strategy != "gossip" or "between" in cfg.model_fields_set:
+    if cfg.strategy != "gossip" or "between" in cfg.model_fields_set or cfg.topology in GRAPHS:
         return []
     if least < most or cfg.topology != "one-peer-exp" or not most & (most - 1):
         return ["train.between=machines"]

@@ -75,6 +75,7 @@ def means(row: Row) -> dict[str, float]:  # nan where no run has a value
         "seconds": _interval(map(_seconds, row.timed))[0],
         "images_per_s": _interval(run.record["images_per_s"] for run in row.timed)[0],
         "bytes_sent": _interval(run.record.get("bytes_sent") for run in row.runs)[0],
+        "max_bytes_sent": _interval(run.record.get("max_bytes_sent") for run in row.runs)[0],
     }
 
 
@@ -145,6 +146,7 @@ def _caption(rows: Sequence[Row], columns: Iterable[str], has_intervals: bool) -
             if any(r.factors["between"] == "machines" for r in rows)
             else "."
         ),
+        "busiest": "Where the busiest worker's traffic is given, sent is the mean over the workers.",
     }
     means = (
         ", as means over seeds" * any(len(row.runs) > 1 for row in rows)
@@ -168,6 +170,8 @@ def results_table(rows: Sequence[Row]) -> Table:
         "images/s": cells(numbers["images_per_s"], significant),
         f"sent ({size})": cells(numbers["bytes_sent"] / BYTE_UNITS[size], significant),
     }
+    if (numbers["max_bytes_sent"] > numbers["bytes_sent"]).any():
+        columns[f"busiest ({size})"] = cells(numbers["max_bytes_sent"] / BYTE_UNITS[size], significant)
     columns = {name: column for name, column in columns.items() if {*column} != {MISSING}}
     return Table(pd.DataFrame(columns), "results", _caption(rows, columns, bool(numbers["top1_margin"].notna().any())))
 

@@ -19,7 +19,7 @@ from ..analysis.runs import Run
 from ..config import TrainConfig
 from ..core import UserError, is_own
 from ..distributed.topology import Topology, draw_rounds, make_topology
-from ..methods import own_name
+from ..methods import BASELINES, own_name
 from .blocks import PAGE_WIDTH, Block, Plot, paragraph
 from .custom_parts import part_blocks, part_of
 from .run_set import RunSet, about, either
@@ -77,6 +77,28 @@ RULES = {  # by name: what the method does, and its formula
         r"error $e_i$ of the changes that it has not sent, and its progress since it sent the copy $\tilde{x}_i$.",
         r"a \leftarrow a + \frac{1}{n} \sum_{j} q_j, \qquad x_i \leftarrow a + e_i + (x_i - \tilde{x}_i)",
     ),
+    "Quasi-global momentum": (
+        r"builds its momentum $m_i$ from the change of the mixed model, with learning rate $\eta$ and decay $\beta$.",
+        r"x_i^+ = \sum_{j} W_{ij} \left(x_j - \eta (g_j + \beta m_j)\right), "
+        r"\qquad m_i \leftarrow \beta m_i + (1 - \beta) (x_i - x_i^+) / \eta",
+    ),
+    "Gradient tracking": (
+        "steps along an estimate $y_i$ of the mean gradient, which it also mixes. The previous gradient is $g_i^-$.",
+        r"y_i \leftarrow \sum_{j} W_{ij} y_j + g_i - g_i^-, \qquad x_i \leftarrow \sum_{j} W_{ij} (x_j - u(y_j))",
+    ),
+    "Exact diffusion": (
+        r"corrects the local step $\psi_i = x_i - u(g_i)$ by what communication added to the previous one, $\psi_i^-$.",
+        r"\phi_i = \psi_i + x_i - \psi_i^-, \qquad x_i \leftarrow \frac{1}{2} (\phi_i + \sum_{j} W_{ij} \phi_j)",
+    ),
+    "Push-sum": (
+        "also mixes a scalar $w_i$, initially 1, which corrects for the imbalance of a directed graph.",
+        r"w_i^+ = \sum_{j} W_{ij} w_j, \qquad x_i \leftarrow \frac{1}{w_i^+} \sum_{j} W_{ij} (w_j x_j - u(g_j))",
+    ),
+    "RelaySGD": (
+        "relays sums of the updated models $y_i = x_i - u(g_i)$ along a tree, one hop per step. A worker averages "
+        "the $n_i$ models that have reached it.",
+        r"m_{ij} \leftarrow y_i + \sum_{k \neq j} m_{ki}, \qquad x_i \leftarrow \frac{1}{n_i} (y_i + \sum_{j} m_{ji})",
+    ),
 }
 
 
@@ -90,6 +112,11 @@ REFERENCES = {  # by name in RULES: the relation to a paper, its authors, and it
     "Streaming DiLoCo": ("", "Douillard et al. 2025", "2501.18512"),
     "Streaming gossip": ("after ", "Douillard et al. 2025", "2501.18512"),
     _SPARSE: ("after ", "Sarfi et al. 2025", "2508.15706"),
+    "Quasi-global momentum": ("", "Lin et al. 2021", "2102.04761"),
+    "Gradient tracking": ("", "Pu and Nedić 2021", "1805.11454"),
+    "Exact diffusion": ("", "Yuan et al. 2019", "1702.05122"),
+    "Push-sum": ("", "Assran et al. 2019", "1811.10792"),
+    "RelaySGD": ("", "Vogels et al. 2021", "2110.04175"),
 }
 
 
@@ -106,6 +133,8 @@ def rule_of(factors: dict) -> str:
         return "Streaming gossip"
     if strategy == "gossip":
         return f"Gossip (adapt-{'then-combine' if factors['order'] == 'atc' else 'while-communicate'})"
+    if look := BASELINES.get(strategy):
+        return look.label[0].upper() + look.label[1:]
     return {"diloco": "DiLoCo"}.get(strategy, strategy)
 
 
@@ -177,7 +206,8 @@ def _options_text(rows: Sequence[Row]) -> str:
 def has_topology(row: Row) -> bool:
     "Whether a row's workers average with the peers of a topology."
     is_built_in = row.factors["strategy"] in ("gossip", "decent-dp") and row.factors["workers"] > 1
-    return (is_built_in or "rounds" in row.runs[0].record) and _rule_used(row) != _SPARSE
+    is_recorded = any(key in row.runs[0].record for key in ("rounds", "spectral_gap"))
+    return (is_built_in or is_recorded) and _rule_used(row) != _SPARSE
 
 
 def topology_of(run: Run) -> Topology | None:
@@ -185,6 +215,9 @@ def topology_of(run: Run) -> Topology | None:
     record, name, workers = run.record, run.rule["topology"], run.setting.workers
     if rounds := record.get("rounds"):
         return Topology(own_name(name), workers, tuple(tuple(map(tuple, groups)) for groups in rounds))
+    if graph := record.get("graph"):
+        entries = tuple(tuple((i, j) for i, j, _ in matrix) for matrix in graph)
+        return Topology(own_name(name), workers, entries, tuple(tuple(w for *_, w in matrix) for matrix in graph))
     if is_own(name) or run.rule["between"] == "machines" or workers > 64:
         return None
     try:
@@ -193,7 +226,7 @@ def topology_of(run: Run) -> Topology | None:
         return None
 
 # %% ../../nbs/reporting/update_rules.ipynb #4f0a88a5
-MAX_TOPOLOGIES, MAX_ROUNDS = 4, 6
+MAX_TOPOLOGIES, MAX_ROUNDS = 5, 6
 
 
 def draw_topologies(topologies: dict[str, Topology]) -> Figure:
@@ -217,23 +250,48 @@ def draw_topologies(topologies: dict[str, Topology]) -> Figure:
     return fig
 
 
+def _gaps_text(rows: Sequence[Row]) -> str:
+    gaps = dict.fromkeys(
+        f"{gap:.2g} for {plain(own_name(row.factors['topology']))} with {counted(row.factors['workers'], 'worker')}"
+        for row in rows
+        if (gap := row.runs[0].record.get("spectral_gap")) is not None
+    )
+    return f"The spectral gap per round is {listed([*gaps])}; 1 means exact consensus." if gaps else ""
+
+
+def _definition_text(rows: Sequence[Row]) -> str:
+    if any(row.runs[0].record.get("update_rule") and "rounds" not in row.runs[0].record for row in rows):
+        return (
+            "The *topology* gives a mixing matrix for each round, in which $W_{ij}$ is the weight that worker $i$ "
+            "gives to worker $j$. Unless it specifies them, undirected graphs have Metropolis weights, and on "
+            "directed graphs a worker gives equal shares to itself and its receivers."
+        )
+    return paragraph(
+        "The *topology* divides the workers into groups of peers in each round. Each exchange takes the next one.",
+        "The mixing matrix has $W_{ij} = 1/m$ if workers $i$ and $j$ are in the same group of $m$, and 0 otherwise."
+        * any(not part_of(row, "strategy") for row in rows),
+    )
+
+
 def _topology_blocks(rows: Sequence[Row]) -> Iterator[Block]:
     known = [(row, topology) for row in rows if (topology := topology_of(row.runs[0]))]
     topologies, kinds = {}, grouped(known, lambda pair: pair[1])
     for (row, topology), *_ in kinds[:MAX_TOPOLOGIES]:
         between = " between nodes" * (row.factors["between"] == "machines")
         label = f"{own_name(row.factors['topology'])}{between}, {counted(topology.world_size, 'worker')}"
+        if (gap := row.runs[0].record.get("spectral_gap")) is not None:
+            label += f", gap {gap:.2g}"
         topologies[f"{label} ({len(topologies) + 1})" if label in topologies else label] = topology
     users = grouped(rows, lambda row: rule_of(row.factors))
     yield paragraph(
-        "The *topology* divides the workers into groups of peers in each round. Each exchange takes the next one.",
-        "The mixing matrix has $W_{ij} = 1/m$ if workers $i$ and $j$ are in the same group of $m$, and 0 otherwise."
-        * any(not part_of(row, "strategy") for row in rows),
+        _definition_text(rows),
         *(
             f"{plain(own_name(rule_of(some[0].factors)))} uses the topology {either(some, 'topology', own_name)}."
             for some in users
         ),
-        "@fig-topologies shows the groups." * bool(topologies),
+        _gaps_text(rows),
+        f"@fig-topologies shows the {'edges' if any(t.weights for t in topologies.values()) else 'groups'}."
+        * bool(topologies),
     )
     if topologies:
         is_cut = any(len(topology.rounds) > MAX_ROUNDS for topology in topologies.values())

@@ -14,13 +14,16 @@ import numpy as np
 from loguru import logger
 
 from ..algorithms.diloco import DiLoCo
+from ..algorithms.rule_strategy import RuleParallel
 from ..algorithms.simulate import Simulated, check_memory
 from ..algorithms.strategy import Parallel
 from ..config import Config
+from ..core import is_own
 from ..data.loader import loader_class
 from ..data.partition import shares
 from ..data.synthetic import recipe_of
 from ..distributed.comm.process_group import World
+from ..distributed.graphs import unreachable
 from ..distributed.topology import Topology
 from ..models.resnet50 import make_model
 from .checks import Plan, allows_uneven_batches
@@ -81,13 +84,38 @@ def data_wait_warning(cfg: Config, share: float, threads: int) -> str:
     return f"{100 * share:.0f} % of the training time is spent waiting for data, so it measures the loader; {remedy}"
 
 # %% ../../nbs/training/run_summary.ipynb #998c5e34
+def _first_replica(parallel: Parallel) -> Parallel:
+    return parallel.virtual[0] if isinstance(parallel, Simulated) else parallel
+
+
+def _topology(parallel: Parallel) -> Topology | None:
+    topology = getattr(replica := _first_replica(parallel), "topology", None)
+    is_used = isinstance(topology, Topology) and topology.world_size > 1 and not isinstance(replica, DiLoCo)
+    return topology if is_used else None
+
+
+def warn_if_disconnected(parallel: Parallel) -> None:
+    "Log a warning if a custom topology's groups never connect all replicas."
+    topology = _topology(parallel) if is_own(parallel.cfg.topology) else None
+    if topology and (words := unreachable(map(topology.mixing_matrix, range(len(topology.rounds))))):
+        logger.warning(f"topology {topology.name} is not connected, so the replicas reach no consensus: {words}")
+
+
+def _graph_facts(parallel: Parallel) -> dict:
+    "The spectral gap, and the first 16 matrices of a general graph with at most 64 workers."
+    facts: dict = {"update_rule": True} if isinstance(_first_replica(parallel), RuleParallel) else {}
+    if topology := _topology(parallel):
+        facts["spectral_gap"] = round(topology.spectral_gap(), 9)
+        if topology.weights and topology.world_size <= 64:
+            rounds = zip(topology.rounds[:16], topology.weights)
+            facts["graph"] = [[[i, j, w] for (i, j), w in zip(entries, weights)] for entries, weights in rounds]
+    return facts
+
+
 def gossip_rounds(parallel: Parallel) -> list[list[list[int]]] | None:
     "The ranks in each group of the first 16 rounds; None without gossip, or with more than 64 workers."
-    replica = parallel.virtual[0] if isinstance(parallel, Simulated) else parallel
-    topology = getattr(replica, "topology", None)
-    if not isinstance(topology, Topology) or isinstance(replica, DiLoCo):
-        return None
-    if topology.world_size < 2 or parallel.workers > 64:
+    topology = _topology(parallel)
+    if topology is None or topology.weights or parallel.workers > 64:
         return None
     sizes = parallel.machines or [parallel.workers // topology.world_size] * topology.world_size
     ranks = np.split(np.arange(parallel.workers), np.cumsum(sizes)[:-1])
@@ -147,7 +175,9 @@ def make_record(
         "best": {"top1": best["top1"], "epoch": best["epoch"]},
         "val_images": final["val_images"],
         "confusion": final["confusion"],  # [true class][predicted class], images
-        "bytes_sent": final["bytes_sent"],  # by worker 0, to agree on a model
+        "bytes_sent": final["bytes_sent"],  # by worker 0, or the workers' mean if the next key is there
+        **({"max_bytes_sent": final["max_bytes_sent"]} if "max_bytes_sent" in final else {}),
+        **_graph_facts(parallel),
         **({"schedules": parallel.schedules} if parallel.schedules else {}),
         **({"rounds": rounds} if (rounds := gossip_rounds(parallel)) else {}),
         "bad_images": {"left_out": list(plan.data.left_out), "met": bad},

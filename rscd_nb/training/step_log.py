@@ -18,7 +18,7 @@ from torch import Tensor
 from ..algorithms.strategy import ConsensusSample, Parallel
 from ..core import UserError
 from ..distributed.comm.devices import synchronize
-from ..distributed.comm.process_group import raise_on_all_ranks
+from ..distributed.comm.process_group import gather, raise_on_all_ranks
 from .agreement import Trouble
 from .data_wait import DataWait
 from .pauses import Stopwatch
@@ -120,3 +120,14 @@ def epoch_metrics(parallel: Parallel, progress: Progress, batch_size: int) -> di
         "train_loss": mean_loss,
         "images_per_s": None if parallel.cfg.simulate else progress.images / progress.seconds,
     }
+
+# %% ../../nbs/training/step_log.ipynb #3edd21d3
+def worker_means(parallel: Parallel) -> dict[str, float]:
+    "The means of `worker_metrics` over all workers, and the bytes of the busiest. All workers must call it."
+    if not (mine := parallel.worker_metrics()):
+        return {}
+    workers = [metrics for process in gather(mine) for metrics in process]
+    names = dict.fromkeys(name for metrics in workers for name in metrics)
+    values = {name: [metrics[name] for metrics in workers if name in metrics] for name in names}
+    means = {name: sum(found) / len(found) for name, found in values.items()}
+    return means | {"bytes_sent": round(means["bytes_sent"]), "max_bytes_sent": round(max(values["bytes_sent"]))}

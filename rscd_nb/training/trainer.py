@@ -33,9 +33,9 @@ from .own_files import file_digests
 from .progress import is_batchnorm_fixed
 from .resuming import TrainState, resume
 from .run import Run
-from .run_summary import data_wait_warning, log_result, make_record
+from .run_summary import data_wait_warning, log_result, make_record, warn_if_disconnected
 from .saving import Checkpointer
-from .step_log import loop_error
+from .step_log import loop_error, worker_means
 from .track import Tracker
 
 # %% ../../nbs/training/trainer.ipynb #ba87f362
@@ -113,6 +113,7 @@ class Trainer:
         self._has_warned = False  # of a slow loader
         self._scored: nn.Module | None = None  # the model of the last validation
         self._epoch_starts: list[tuple[int, int]] = []  # epochs and steps
+        warn_if_disconnected(parallel)
         _tune_convolutions()
         _balance(run, parallel, self.state)
         self.loaders = _attach_data(run, parallel, self.state)
@@ -168,6 +169,7 @@ class Trainer:
         epoch = progress.epochs + (round(progress.batches / run.plan.steps_per_epoch, 3) if progress.batches else 0)
         line = dict(epoch=epoch, step=parallel.steps, train_seconds=seconds, **storable(metrics))
         line |= dict(consensus=parallel.consensus_distance(), lr=parallel.lr, bytes_sent=round(parallel.bytes_sent))
+        line |= storable(worker_means(parallel))
         self.history.append(line)
         self._scored = model
         with raise_on_all_ranks():

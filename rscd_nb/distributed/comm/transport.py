@@ -219,7 +219,7 @@ class Exchange:
         if len(group) > 2 and not (is_queued and self._is_gloo):
             room = self._room(message, channel, 1 if is_sum else len(group))
             return partial(_share, message, group, self._groups[group], is_sum, room)
-        peers, via = [member for member in group if member != self.rank], self._channels[channel]
+        peers, via = [member for member in group if member != self.rank], self._channels[channel % len(self._channels)]
         inbox = dict(zip(peers, self._room(message, channel, len(peers))))
         messages = [inbox.get(member, message) for member in group]
 
@@ -233,7 +233,7 @@ class Exchange:
         self, message: Tensor, group: tuple[int, ...], channel: int, is_sum: bool
     ) -> Callable[[], Pending]:
         "Queue the message's copy to the host, and return the function that sends it to each peer."
-        peers, send = [member for member in group if member != self.rank], self._by_gloo[channel]
+        peers, send = [member for member in group if member != self.rank], self._by_gloo[channel % len(self._by_gloo)]
         inbox = dict(zip(peers, self._room(message, channel, len(peers))))
         messages, transfer = [inbox.get(member, message) for member in group], HostTransfer(message, inbox)
         pending = Pending(group, messages, [transfer], message.nbytes * len(peers))
@@ -261,6 +261,7 @@ class _PendingSum(Pending):
     total: list[Tensor] = field(default_factory=list)
 
     def wait(self) -> None:
+        super().wait()
         if len(self.messages) == 1:
             self.messages.append(self.total[0].clone())
 
@@ -288,6 +289,10 @@ class MemoryExchange:
         if missing == 1:
             del self._mailbox[key]
         return box
+
+    def is_incomplete(self, key: tuple, box: list) -> bool:
+        "Whether a member has yet to start the exchange that fills this list."
+        return self._mailbox.get(key, [None])[0] is box or any(message is None for message in box)
 
     def start(
         self,
@@ -387,7 +392,12 @@ def check_unlike(
     compression: str | None = None,  # "sparse" is exempt: it weights a group of any size
 ) -> None:  # raises UserError
     "Raise `UserError` if a group of three or more contains machines of different sizes."
-    larger = [group for groups in topology.rounds for group in groups if len(group) > 2]
+    larger = [
+        group
+        for groups in topology.require_groups("gossip between machines").rounds
+        for group in groups
+        if len(group) > 2
+    ]
     if compression != "sparse" and any(len({sizes[machine] for machine in group}) > 1 for group in larger):
         raise UserError(
             f"topology {topology.name} has groups of {len(larger[0])}, but machines with different numbers of workers "

@@ -19,7 +19,7 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
-from torch.utils._pytree import tree_leaves
+from torch.utils._pytree import tree_leaves, tree_map_only
 
 from ...core import UserError
 from ..comm.devices import has_graphs
@@ -405,7 +405,7 @@ class GossipBucket(FlatParameters, Renamed):
         self.pending = self._exchange_again(state["pending"])
         if self.moment:
             self.moment.pending = self._exchange_again(state.get("moment"))
-        self.memory = {name: t.to(self.flat.device) for name, t in state.get("memory", {}).items()}
+        self.memory = tree_map_only(Tensor, lambda t: t.to(self.flat.device), state.get("memory", {}))
         self.is_sent_late, self.edits = state.get("is_sent_late", False), EditLog(**state.get("edits", {}))
         if self.may_change:
             self._changes.load_state_dict(state.get("samples") or {})

@@ -196,6 +196,7 @@ class GossipOptions:
             topology = make_topology(topology, size, per_node)
         elif not isinstance(topology, Topology):
             topology = topology(size, per_node)
+        topology.require_groups("GossipDataParallel")
         if topology.world_size != size:
             who = "machines" if machines else "workers"
             raise UserError(f"topology {topology.name} is for {topology.world_size} {who}, and there are {size}.")
