@@ -69,7 +69,7 @@ def _replacements(chapter: str, found: dict[str, Definition]) -> Iterator[tuple[
         is_original = _file_of(function) == module.__file__ and function.__qualname__ == name
         if value is not None and not is_original and not isinstance(value, type):
             yield name, value
-        yield from ((name, names[name]) for names in importers if _is_from_cell(names.get(name)))
+        yield from ((name, names[name]) for names in importers if name in names and _is_from_cell(names[name]))
 
 
 def _variables(value: Any) -> dict[str, Any]:
