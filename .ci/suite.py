@@ -12,14 +12,21 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parent.parent
 BIN = shlex.quote(str(Path(sys.executable).parent))
 SLOW = ("experiments/", "tutorials/", "slow/", "browser", "reports")  # not for every change; how their names begin
-ALSO_SLOW = (  # files whose cases share an expensive import or set-up
+ALSO_SLOW = (  # long files of areas that have other quick tests
     "analysis/explore",
     "analysis/figures",
+    "analysis/mistakes",
+    "analysis/quickstart",
     "analysis/recommendation_report",
     "analysis/study",
+    "benchmarks/63_netbench",
+    "benchmarks/steps",
+    "custom_parts",
+    "data/15_preload",
     "default_device",
     "distributed/streaming/sparse_rule",
     "distributed/wrapper/advice",
+    "distributed/wrapper/other_loops",
     "distributed/wrapper/several_machines",
     "epoch_on_gpu",
     "explore/advice",
@@ -28,16 +35,23 @@ ALSO_SLOW = (  # files whose cases share an expensive import or set-up
     "inference/export",
     "interfaces/lightning",
     "interfaces/pytorch_lightning",
+    "interfaces/training_loops",
     "interfaces/transformers",
     "jobs/52_launch",
+    "jobs/53_netlab",
+    "jobs/parameters",
     "light",
     "model_buffers",
     "replaced_weights",
+    "reporting/classes",
+    "reporting/curves",
     "reporting/datasets",
     "scripts/file_guard",
+    "slow_link_on_gpus",
     "training/same_run",
     "training/train",
     "unequal_ranks",
+    "update_rules",
 )
 LONGEST = (  # begin first, so that no core is idle at the end; each of xdist's workers takes two at the start
     "slow/machines_elastic",

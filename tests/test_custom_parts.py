@@ -6,7 +6,6 @@ from contextlib import chdir
 from pathlib import Path
 
 import numpy as np
-import pytest
 import torch
 from invented_runs import invent, write
 from own_parts import SMALL, write_project
@@ -103,7 +102,6 @@ class CustomParts(unittest.TestCase):
             with self.assertRaises(UserError):
                 load_config(overrides=sets)
 
-    @pytest.mark.slow
     def test_from_training_to_the_report(self):
         data = {"partition": "parts.py:by_day", "params": {"first": 1}, "test": True}
         keys = dict(loss="parts.py:weighted", optimizer="sgd", strategy="parts.py:Damped", padding=1, bn_images=0)

@@ -15,7 +15,6 @@ from unittest.mock import patch
 
 import pretend_gpu
 import pretend_nccl
-import pytest
 import torch
 import torch.distributed as dist
 from device_fixture import Results, why_unavailable
@@ -238,7 +237,6 @@ def peer_leaves(device: torch.device) -> None:
 
 
 @unittest.skipIf(why_unavailable("pretend"), why_unavailable("pretend"))
-@pytest.mark.slow
 class TwoGpusInEachMachine(unittest.TestCase):
     results: Results
 
