@@ -138,11 +138,14 @@ def explained(cfg: DataConfig | TrainConfig, field: str, remedy: str) -> Generat
 
 # %% ../nbs/base/parts.ipynb #67182714
 def docstrings(cfg: Config) -> dict[str, str]:
-    "The docstring of each custom part, by its field."
+    "The docstring of each custom part, by its field. That of an update rule ends with its default hyperparameters."
     found = {}
     for field, name in cfg.own_parts.items():
         part = find(PARTS[field], name, {})
         part = part.func if isinstance(part, partial) else part
         text = str(part.__doc__ or "").strip()
         found[field] = text.partition("\n")[0] if _is_from_library(part) else text
+        defaults = (_attributes(part) | _arguments(field, part)).items() if hasattr(part, "_fixed_arguments") else ()
+        if values := [f"{key} = {value}" for key, value in defaults if isinstance(value, int | float | str)]:
+            found[field] += f"\n\nIts defaults are {', '.join(values)}."
     return found

@@ -28,9 +28,10 @@ class Everything(UpdateRule):
     """All operations, messages of unequal sizes, random numbers, edits in place, and state that shares memory."""
 
     requires = ()
+    history = []
 
     def __init__(self, gain=0.0):
-        self.gain, self.history = gain, [self.rank]
+        self.gain, self.same_history = gain * torch.rand((), device="cpu").item(), self.history
 
     def setup(self, x):
         self.memory = torch.zeros_like(x)
@@ -43,7 +44,7 @@ class Everything(UpdateRule):
 
     def step(self, x, g):
         x -= self.lr * (self.average(g) if len(self.history) % 3 == 0 else g)
-        self.history.append("step")
+        self.same_history.append("step")
         self.layers["0.weight"].add_(1e-3 * torch.rand((), device="cpu").item())
         for j, head in self.heads.wait().items():
             self.memory[: len(head)] += self.gain * self.mixing_weights[j] * head.sign()

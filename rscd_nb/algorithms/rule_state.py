@@ -7,6 +7,7 @@ __all__ = []
 
 # %% ../../nbs/algorithms/rule_state.ipynb #cd961c68
 from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import accumulate
 from typing import Any
 
@@ -88,26 +89,30 @@ class FlatWeights:
 _PLAIN = (type(None), bool, int, float, complex, str, bytes, torch.Size, torch.dtype)
 
 
-def map_tensors(function: Callable[[Tensor], Any], value: Any, where: str = "the state", dropped: tuple = ()) -> Any:
+def map_tensors(
+    function: Callable[[Tensor], Any],
+    value: Any,
+    where: str = "the state",
+    dropped: tuple = (),
+    copies: dict | None = None,
+) -> Any:
     "Copy nested containers, with a function applied to their tensors. Instances of `dropped` become None."
-
-    def visit(item: Any) -> Any:
-        if isinstance(item, Tensor):
-            return function(item)
-        if type(item) is dict:
-            return {visit(key): visit(inner) for key, inner in item.items()}
-        if type(item) in (list, tuple, set):
-            return type(item)(map(visit, item))
-        if type(item) in _PLAIN:
-            return item
-        if isinstance(item, dropped):
-            return None
-        raise UserError(
-            f"{where} holds {describe(item)}, which a checkpoint cannot store; keep tensors, Python's numbers and "
-            "strings, and lists, tuples or dicts of them, and make constant objects class attributes."
-        )
-
-    return visit(value)
+    copies = {} if copies is None else copies
+    if id(value) in copies:  # what occurs twice stays one object
+        return copies[id(value)]
+    visit = partial(map_tensors, function, where=where, dropped=dropped, copies=copies)
+    if isinstance(value, Tensor):
+        return copies.setdefault(id(value), function(value))
+    if type(value) is dict:
+        return copies.setdefault(id(value), {visit(key): visit(item) for key, item in value.items()})
+    if type(value) in (list, tuple, set):
+        return copies.setdefault(id(value), type(value)(map(visit, value)))
+    if type(value) in _PLAIN or isinstance(value, dropped):
+        return None if isinstance(value, dropped) else value
+    raise UserError(
+        f"{where} holds {describe(value)}, which a checkpoint cannot store; keep tensors, Python's numbers and "
+        "strings, and lists, tuples or dicts of them, and create other objects in each step."
+    )
 
 
 def tensors_in(value: Any) -> list[Tensor]:

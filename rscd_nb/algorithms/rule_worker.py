@@ -6,13 +6,15 @@
 __all__ = []
 
 # %% ../../nbs/algorithms/rule_worker.ipynb #df97dbd8
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, MutableMapping, MutableSequence, MutableSet
+from copy import deepcopy
 from numbers import Real
 from typing import Any
 
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
+from torch.utils._pytree import tree_leaves
 
 from .rule_state import FlatWeights, describe, map_tensors, restored, tensors_in
 from ..config import TrainConfig
@@ -44,6 +46,13 @@ class Handle:
         self.wait()
         self._result = None
 
+# %% ../../nbs/algorithms/rule_worker.ipynb #6041a99c
+def _mutable_defaults(rule: type) -> dict[str, Any]:
+    values = {name: getattr(rule, name) for name in dir(rule) if name[:2] != "__" and name != "supported_options"}
+    kinds = (MutableSequence, MutableMapping, MutableSet, Tensor, torch.Generator)
+    mutable = {name: value for name, value in values.items() if isinstance(value, kinds)}
+    return deepcopy({name: value for name, value in mutable.items() if not any(map(callable, tree_leaves(value)))})
+
 # %% ../../nbs/algorithms/rule_worker.ipynb #33067d9b
 class RuleWorker:
     "Calls the methods of one worker's rule, and carries out its operations."
@@ -62,8 +71,10 @@ class RuleWorker:
         self.current = 0  # the training step, from 1; 0 between steps
         self._calls, self._handles = 0, list[Handle]()  # of this step
         self._logged: dict[str, tuple[Any, int]] = {}  # sums and counts
-        self._name, self.rule = rule.__name__, object.__new__(rule)
+        self._name = rule.__name__
+        self.rule: Any = object.__new__(rule)
         vars(self.rule)["_worker"] = self  # before a constructor, which may read `rank`
+        vars(self.rule).update(_mutable_defaults(rule))
         with torch.no_grad():
             self.rule.__init__()
             self.rule.setup(weights.x)
@@ -153,7 +164,8 @@ class RuleWorker:
 
     def _attributes(self) -> dict[str, Any]:
         own = {name: value for name, value in vars(self.rule).items() if name != "_worker"}
-        return {name: map_tensors(lambda t: t, own[name], f"{self._name}.{name}", (Handle,)) for name in own}
+        copies: dict = {}
+        return {name: map_tensors(lambda t: t, own[name], f"{self._name}.{name}", (Handle,), copies) for name in own}
 
     def state_dict(self) -> dict:
         values = [self._attributes(), dict(self._logged), self.steps, self.bytes_sent]

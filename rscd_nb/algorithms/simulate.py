@@ -122,9 +122,11 @@ class Simulated(Parallel):
 
     def _copies(self, strategy: type[Parallel], cfg: TrainConfig, count: int) -> list[Parallel]:
         "Replicas with copies of the model, connected by an in-memory transport."
+        return [strategy(copy_of(self.model), cfg, self.steps_per_epoch, one) for one in self._worlds(cfg, count)]
+
+    def _worlds(self, cfg: TrainConfig, count: int) -> list[World]:
         per_node, mailbox = cfg.workers_per_node or count, {}
-        worlds = [World(i, count, i % per_node, per_node, self.world.device, mailbox=mailbox) for i in range(count)]
-        return [strategy(copy_of(self.model), cfg, self.steps_per_epoch, world) for world in worlds]
+        return [World(i, count, i % per_node, per_node, self.world.device, mailbox=mailbox) for i in range(count)]
 
     def _defers_updates(self) -> bool:
         "Whether the coming step's updates wait for the last turn."
@@ -330,7 +332,10 @@ class SimulatedRule(Simulated):
     "Simulated workers that train by an update rule."
 
     def _new_replicas(self) -> list[Parallel]:
-        replicas = self._copies(_strategy(self.cfg), self.cfg, self.workers)
+        strategy, replicas = _strategy(self.cfg), []
+        for world in self._worlds(self.cfg, self.workers):
+            with self.draws.of(world.rank):  # `setup` may draw random numbers
+                replicas.append(strategy(copy_of(self.model), self.cfg, self.steps_per_epoch, world))
         self._rules = cast(list[RuleParallel], replicas)
         self.topology = self._rules[0].topology
         return replicas

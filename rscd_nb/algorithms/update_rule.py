@@ -7,6 +7,7 @@ __all__ = ['UpdateRule']
 
 # %% ../../nbs/algorithms/update_rule.ipynb #b6ca5383
 from collections.abc import Mapping
+from inspect import get_annotations
 from typing import ClassVar
 
 from torch import Tensor
@@ -14,6 +15,13 @@ from torch.optim import Optimizer
 
 from .rule_worker import Handle, RuleWorker
 from ..config import TrainConfig
+from ..core import UserError
+
+# %% ../../nbs/algorithms/update_rule.ipynb #631adcb7
+def _refuse_reserved(rule: type, *names: str) -> None:
+    for name in names:
+        if name[0] != "_" and hasattr(vars(UpdateRule).get(name), "__get__"):
+            raise UserError(f"{rule.__name__} sets {name}, which is a member of UpdateRule; choose another name.")
 
 # %% ../../nbs/algorithms/update_rule.ipynb #e1966f69
 class UpdateRule:
@@ -26,6 +34,14 @@ class UpdateRule:
     supported_options: ClassVar[dict[str, tuple]] = {}  # allowed values of training keys: {"optimizer": ("sgd",)}
     _fixed_arguments = 0  # all arguments of a constructor are hyperparameters
     _worker: RuleWorker
+
+    def __init_subclass__(cls) -> None:
+        values = [name for name, value in vars(cls).items() if not hasattr(value, "__get__")]
+        _refuse_reserved(cls, *values, *get_annotations(cls))
+
+    def __setattr__(self, name: str, value: object) -> None:
+        _refuse_reserved(type(self), name)
+        super().__setattr__(name, value)
 
     # To override
 

@@ -32,9 +32,13 @@ def _shifted(n: int, by: int) -> list[tuple[int, int]]:
     return [(i, (i + by) % n) for i in range(n)]
 
 
+def torus_width(n: int) -> int:
+    "The shorter side of the most nearly square grid of `n` workers."
+    return max(k for k in range(1, math.isqrt(n) + 1) if n % k == 0)
+
+
 def _torus(n: int, per_node: int) -> list[np.ndarray]:
-    width = max(k for k in range(1, math.isqrt(n) + 1) if n % k == 0)
-    if width == 1:
+    if (width := torus_width(n)) == 1:
         raise UserError(
             f"topology torus needs a grid of workers, but {n} is prime; "
             "use 4, 6, 8, 9, ... workers, or topology static-ring."

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from ..core import UserError, find, is_own
-from .graphs import GRAPHS, as_matrix, check_matrices, second_eigenvalue, wrong_sum
+from .graphs import GRAPHS, as_matrix, check_matrices, second_eigenvalue, torus_width, wrong_sum
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -257,14 +257,27 @@ def make_topology(
     return _of_matrices(name, GRAPHS[name](world_size, per_node))
 
 # %% ../../nbs/distributed/topology.ipynb #f353f0c2
+def _positions(topology: Topology) -> tuple[np.ndarray, np.ndarray]:
+    "Coordinates of the workers in [-1, 1]: on a circle, unless a built-in graph has a familiar shape."
+    n, rank = topology.world_size, np.arange(topology.world_size)
+    name = topology.name if topology.weights else ""
+    if name == "torus" and (width := torus_width(n)) > 1:
+        return np.linspace(-1, 1, n // width)[rank // width], np.linspace(1, -1, width)[rank % width]
+    if name == "binary-tree":
+        depth = np.log2(rank + 1).astype(int)
+        return (2 * rank + 3) / 2**depth - 3, 1 - 2 * depth / depth.max()
+    angle, radius = np.pi / 2 - 2 * np.pi * rank / (n - (name == "star")), (rank > 0) | (name != "star")
+    return radius * np.cos(angle), radius * np.sin(angle)
+
+
 def _draw_edges(ax: "Axes", matrix: np.ndarray, x: np.ndarray, y: np.ndarray, radius: float) -> None:
     "A line for each undirected edge, and an arrow towards the receiver for each directed one."
     for i, j in np.argwhere(matrix):
-        if not matrix[j, i]:
-            arrow = dict(arrowstyle="-|>", color="C0", lw=1, shrinkA=radius, shrinkB=radius, mutation_scale=8)
-            ax.annotate("", (x[i], y[i]), (x[j], y[j]), arrowprops=arrow, zorder=1)
-        elif i < j:
-            ax.plot(x[[i, j]], y[[i, j]], color="C0", lw=1.2, zorder=1)
+        if i < j or not matrix[j, i]:
+            bend = 0.25 * (2 in (abs(x[i] - x[j]), abs(y[i] - y[j])))  # around the workers in between
+            style = dict(arrowstyle="-" if matrix[j, i] else "-|>", connectionstyle=f"arc3,rad={bend}", color="C0")
+            sizes = dict(lw=1, shrinkA=radius, shrinkB=radius, mutation_scale=8)
+            ax.annotate("", (x[i], y[i]), (x[j], y[j]), arrowprops=style | sizes, zorder=1)
 
 
 def draw_rounds(
@@ -277,8 +290,7 @@ def draw_rounds(
     n, rounds = topology.world_size, topology.rounds
     if axes is None:
         axes = plt.subplots(1, len(rounds), figsize=(1.9 * len(rounds), 2.1), squeeze=False, layout="constrained")[1][0]
-    angle = np.pi / 2 - 2 * np.pi * np.arange(n) / n
-    x, y = np.cos(angle), np.sin(angle)
+    x, y = _positions(topology)
     for t, (ax, groups) in enumerate(zip(axes, rounds)):
         for k, group in enumerate(() if topology.weights else groups):
             for i in group:

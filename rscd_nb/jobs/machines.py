@@ -7,6 +7,7 @@ __all__ = ['spec_of_training', 'check_training_together', 'settings_for_machines
 
 # %% ../../nbs/jobs/machines.ipynb #c46eb634
 from collections.abc import Sequence
+from contextlib import suppress
 from glob import escape
 from pathlib import Path
 
@@ -94,15 +95,24 @@ def check_training_together(
         )
 
 # %% ../../nbs/jobs/machines.ipynb #8285b861
+def _has_general_graph(cfg: TrainConfig, machines: int) -> bool:
+    from rscd_nb.distributed.graphs import GRAPHS
+
+    if "topology" in cfg.own_parts:
+        from rscd_nb.algorithms.gossip import Gossip
+
+        with suppress(UserError):  # reported later, for the true number of workers
+            return bool(Gossip.topology_of(cfg, max(2, machines), 1).weights)
+    return cfg.topology in GRAPHS
+
+
 def settings_for_machines(
     cfg: TrainConfig,  # as the user has it
     machines: str,  # as on the command line
 ) -> list[str]:  # overrides; raises UserError
     "What suits several machines: with gossip they average gradients inside, and a ring takes any number of them."
-    from rscd_nb.distributed.graphs import GRAPHS
-
     least, most = fewest_and_most(machines)
-    if cfg.strategy != "gossip" or "between" in cfg.model_fields_set or cfg.topology in GRAPHS:
+    if cfg.strategy != "gossip" or "between" in cfg.model_fields_set or _has_general_graph(cfg, most):
         return []
     if least < most or cfg.topology != "one-peer-exp" or not most & (most - 1):
         return ["train.between=machines"]

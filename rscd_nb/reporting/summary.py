@@ -203,4 +203,7 @@ def further_scores(rows: Sequence[Row]) -> Iterator[Block]:
     kinds += ["the custom metrics"] * bool(names.keys() - _PERCENTAGES.keys())
     kinds += ["the mean per-class accuracy (the classes are unbalanced)"] * ("per_class" in names)
     yield f"@tbl-scores gives {listed(kinds)}."
-    yield Table(pd.DataFrame(columns), "scores", "Further scores of the final models, summarized as in @tbl-results.")
+    caption = "Further scores of the final models, summarized as in @tbl-results."
+    if any(name.startswith("rule_") for name in names):
+        caption += " An update rule's values are means over the workers and the last interval between validations."
+    yield Table(pd.DataFrame(columns), "scores", caption)

@@ -12,10 +12,10 @@ from collections.abc import Iterator, Sequence
 import matplotlib.pyplot as plt
 from matplotlib.figure import Figure
 
-from ..analysis.factors import Row, grouped
+from ..analysis.factors import Row
 from ..analysis.figures import figure_text
 from ..analysis.number_format import counted, listed, plain
-from ..analysis.runs import Run
+from ..analysis.runs import Run, grouped
 from ..config import TrainConfig
 from ..core import UserError, is_own
 from ..distributed.topology import Topology, draw_rounds, make_topology
@@ -236,14 +236,15 @@ def draw_topologies(topologies: dict[str, Topology]) -> Figure:
     fig, axes = plt.subplots(
         len(topologies),
         columns,
-        figsize=(size * (columns + 0.8), 1.1 * size * len(topologies)),
+        figsize=(size * max(2.4, columns + 0.8), 1.1 * size * len(topologies)),
         squeeze=False,
         layout="constrained",
     )
     for (label, topology), line in zip(topologies.items(), axes):
         draw_rounds(topology, line)
         for number, ax in enumerate(line, 1):
-            ax.set_title(f"round {number}" * (number <= len(topology.rounds)), fontsize=8)
+            title = f"round {number}" if len(topology.rounds) > 1 else "every round"
+            ax.set_title(title * (number <= len(topology.rounds)), fontsize=8)
             ax.axis("off")
         text = figure_text(label, 16)
         line[0].text(-0.05, 0.5, text, transform=line[0].transAxes, ha="right", va="center", fontsize=8)
@@ -280,7 +281,7 @@ def _topology_blocks(rows: Sequence[Row]) -> Iterator[Block]:
         between = " between nodes" * (row.factors["between"] == "machines")
         label = f"{own_name(row.factors['topology'])}{between}, {counted(topology.world_size, 'worker')}"
         if (gap := row.runs[0].record.get("spectral_gap")) is not None:
-            label += f", gap {gap:.2g}"
+            label = label.replace(" worker", "\xa0worker") + f", gap\xa0{gap:.2g}"
         topologies[f"{label} ({len(topologies) + 1})" if label in topologies else label] = topology
     users = grouped(rows, lambda row: rule_of(row.factors))
     yield paragraph(
@@ -295,7 +296,7 @@ def _topology_blocks(rows: Sequence[Row]) -> Iterator[Block]:
     )
     if topologies:
         is_cut = any(len(topology.rounds) > MAX_ROUNDS for topology in topologies.values())
-        rounds = f"the first {MAX_ROUNDS} rounds" if is_cut else "one period of rounds"
+        rounds = f"the first {MAX_ROUNDS} rounds" if is_cut else "each round"
         some = f", for {MAX_TOPOLOGIES} of the {len(kinds)} topologies" * (len(kinds) > MAX_TOPOLOGIES)
         caption = f"Workers that average their models (connected circles) in {rounds}{some}."
         yield Plot(draw_topologies(topologies), "topologies", caption)

@@ -189,7 +189,7 @@ class NeighborExchange:
         distinct = {id(t): t for t in (call.own, *call.outbox.values()) if t is not None}
         sent = {key: t.to(self._via, copy=is_async) for key, t in distinct.items()}
         inbox = {j: torch.empty(theirs[j].shape, dtype=theirs[j].dtype, device=self._via) for j in call.around.senders}
-        transfers = [(dist.irecv, t, j) for j, t in inbox.items()]
+        transfers: list[tuple] = [(dist.irecv, t, j) for j, t in inbox.items()]
         transfers += [(dist.isend, sent[id(t)], j) for j, t in call.outbox.items()]
         batch = [dist.P2POp(op, t, j, self._group, tag) for op, t, j in transfers if t.numel()]
         pending = Pending((), list(sent.values()), dist.batch_isend_irecv(batch) if batch else [])
