@@ -88,7 +88,8 @@ def _loss_text(rows: Sequence[Row]) -> str:
 def _optimizer(rows: Sequence[Row]) -> str:
     "One optimizer with its hyperparameters."
     name = rows[0].factors["optimizer"]
-    if is_own(name) or all(part_of(row, "strategy") for row in rows):
+    subclasses = [part_of(row, "strategy") and not row.runs[0].record.get("update_rule") for row in rows]
+    if is_own(name) or all(subclasses):
         return plain(part_of(rows[0], "optimizer") or value_text("optimizer", name))
     if name == "sgd":
         return f"SGD (Nesterov momentum {either(rows, 'momentum')})"
@@ -106,6 +107,7 @@ def _optimizer_text(rows: Sequence[Row]) -> str:
         ),
         about(rows, "clip_norm", "Gradients are clipped to a norm of {clip_norm}."),
         about(rows, lambda factors: factors["accumulate"] > 1, "Each step accumulates {accumulate} micro-batches."),
+        "Quasi-global momentum replaces Nesterov's." * any(row.factors["strategy"] == "qgm" for row in rows),
         "A custom strategy may change these settings." * any(part_of(row, "strategy") for row in rows),
         f"Computation is in {either(rows, 'precision', precisions.__getitem__)}.",
     )
