@@ -17,7 +17,7 @@ from .number_format import counted
 from .runs import Run, grouped, repetitions, table_names
 from ..config import OWN, TrainConfig, last_name
 from ..core import is_own, parse_network, rate_name
-from ..methods import in_words, plot_order
+from ..methods import BASELINES, in_words, plot_order
 
 # %% ../../nbs/analysis/factors.ipynb #f3d2a885
 CONDITION = ("dataset", "model", "weights", "width", "depth", "crop", "workers", "batch_size", "length", "split")
@@ -263,7 +263,8 @@ def _kind(row: Row) -> tuple:
     "A sort key of methods that begins with plain All-Reduce, and ends with custom strategies."
     factors = row.factors
     is_plain = values_of(factors, ("strategy", "wire", "sync_every", "between")) == ("allreduce", "fp32", 1, "workers")
-    return not is_plain, factors["strategy"] != "allreduce", is_own(factors["strategy"]), factors["strategy"]
+    strategy = factors["strategy"]
+    return not is_plain, strategy != "allreduce", is_own(strategy), strategy in BASELINES, strategy
 
 
 def baselines(rows: Iterable[Row]) -> dict[Row, Row]:
