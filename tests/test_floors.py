@@ -31,7 +31,11 @@ FLOORS = (  # from the ground; a module has the floor of its own name, or else o
     "data",
     "data.prepare",
     "data.check",
-    *STUDY[1:],
+    *STUDY[1:3],
+    "algorithms.baselines",
+    "algorithms.registry",
+    "algorithms.simulate",
+    *STUDY[3:],
     "legacy",
 )
 MAX_MODULES = 27  # of a folder, including __init__.py
