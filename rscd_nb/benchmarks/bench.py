@@ -69,6 +69,7 @@ MORE_METHODS: dict[str, dict] = {  # that are timed where they are asked for
     "DDP by machines int4": settings_of("ddp-machines", wire="int4"),
     **{f"DiLoCo int4 {k} between machines": settings_of("diloco", between="machines", sync_every=k) for k in (8, 16)},
     "decent-dp alternating-exp-ring": settings_of("decent-dp", topology="alternating-exp-ring", optimizer="accum-adam"),  # the original study's
+    "decent-dp alternating-exp-ring AdamW": settings_of("decent-dp", topology="alternating-exp-ring"),  # the other methods' optimizer
     "GossipDataParallel int2 ATC auto rounds": {"strategy": "data-parallel", "wire": "int2", "order": "atc", "rounds_per_step": "auto"},
     **{
         f"{name} int2 between machines{' ATC' * (order == 'atc')}": {"strategy": strategy, "wire": "int2", "order": order, "between": "machines"}
