@@ -15,18 +15,19 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.ticker import LogLocator
 
+from rscd_nb.analysis.factors import OPTIMIZERS
+from rscd_nb.analysis.number_format import points, with_margin
 from rscd_nb.analysis.road_surfaces import (
     ALLREDUCE,
+    DECENT,
     LABELS,
+    MACHINES,
     ONE,
-    STREAM,
     condition_of,
     gain_of,
     link_name,
     method_label,
-    paired_table,
     steps_by_block,
-    study_runs,
 )
 from rscd_nb.analysis.runs import Run
 from rscd_nb.analysis.statistics import interval
@@ -40,6 +41,7 @@ def _row(run: Run) -> dict:
     (alpha, remedies), final = condition_of(run), run.record["final"]
     row = {"label": ONE if _is_on_one_machine(run) else method_label(run), "alpha": alpha, "remedies": remedies}
     row |= {"seed": run.seed, "lr": run.record["config"]["train"]["lr"], "steps": run.record["steps"]}
+    row["optimizer"] = OPTIMIZERS[run.rule["optimizer"]]
     return row | {key: final[key] for key in ("top1", "top5", "val_loss")}
 
 
@@ -47,30 +49,58 @@ def _resnet_runs(runs: list[Run]) -> list[Run]:
     return [run for run in runs if run.setting.data == "pavements_grouped" and "resnet50" in run.setting.model]
 
 
+def _compared_runs(runs: list[Run], optimizer: str) -> list[Run]:
+    runs = [run for run in _resnet_runs(runs) if not run.record["arm"].startswith("tuning_")]
+    return [run for run in runs if run.rule["optimizer"] == optimizer]
+
+
 def resnet_scores(
     runs: list[Run],  # of any settings
+    optimizer: str = "adam",  # as in a configuration
 ) -> pd.DataFrame:  # a row per run; alpha is inf for an IID split, and gain is in points of top-1 above All-Reduce
-    "Final accuracy of ResNet-50 on the pavements, without the runs that tuned it."
-    runs = [run for run in _resnet_runs(runs) if not run.record["arm"].startswith("tuning_")]
+    "Final accuracy of ResNet-50 on the pavements with one optimizer, without the runs that tuned it."
+    runs = _compared_runs(runs, optimizer)
     baseline = [run for run in runs if _row(run)["label"] == ALLREDUCE]
     return pd.DataFrame([_row(run) | {"gain": gain_of(run, baseline)} for run in runs])
+
+# %% ../../nbs/analysis/headline.ipynb #c897dd59
+def top1_by_optimizer(
+    runs: list[Run],  # of any settings
+) -> pd.DataFrame:  # a row per alpha and seed, a column per optimizer and label; NaN where there is no run
+    "Final top-1 accuracy of the methods with Adam and with AccumAdam."
+    scores = pd.concat([resnet_scores(runs, optimizer) for optimizer in ("adam", "accum-adam")])
+    return scores.pivot(index=["alpha", "seed"], columns=["optimizer", "label"], values="top1")
+
+# %% ../../nbs/analysis/headline.ipynb #1375391d
+def paired_figures(
+    runs: list[Run],  # of any settings
+) -> dict[str, str]:  # by the names that the pages use
+    "Points of top-1 above All-Reduce, with their intervals, without and with label skew."
+    top1 = top1_by_optimizer(runs)
+    arms = {"decent": ("Adam", DECENT), "accum": ("AccumAdam", DECENT), "gossip": ("Adam", MACHINES)}
+    gains = {name: top1[arm] - top1["Adam", ALLREDUCE] for name, arm in arms.items()}
+    splits = {"iid": math.inf, "skew": min(top1.index.unique("alpha"))}
+    return {f"{name}_{split}": points(*interval(gains[name][splits[split]])) for name in arms for split in splits}
 
 # %% ../../nbs/analysis/headline.ipynb #e754ac68
 def rate_search(
     runs: list[Run],  # of any settings
-) -> pd.DataFrame:  # a row per label; the loss at a rate that was not tried is NaN
-    "Each method's best learning rate, and the final validation loss at half, once and twice that rate."
-    trials: dict[tuple, dict[float, float]] = {}
-    for run in _resnet_runs(runs):
-        if run.record["arm"].startswith("tuning_"):
-            row, outer = _row(run), (run.rule["outer_lr"], run.rule["outer_momentum"])
-            trials.setdefault((row["label"], outer), {})[row["lr"]] = row["val_loss"]
+    metric: str = "val_loss",  # or top1
+) -> pd.DataFrame:  # a row per optimizer and label; NaN at a rate that was not tried
+    "Each tuned method's learning rate, and the search's final metric at half, once and twice that rate."
+
+    def arm(run: Run) -> tuple:  # DiLoCo's search also tried other outer optimizers
+        return _row(run)["optimizer"], _row(run)["label"], run.rule["outer_lr"], run.rule["outer_momentum"]
+
+    tuning = [run for run in _resnet_runs(runs) if run.record["arm"].startswith("tuning_")]
+    trials = {(arm(run), run.rule["lr"]): run.record["final"][metric] for run in tuning}
     rows = {}
-    for (label, _), losses in trials.items():
-        if len(losses) > 1:  # DiLoCo's other outer optimizers have one rate
-            lr = min(losses, key=losses.__getitem__)
-            rows[label] = {"lr": lr, "half": losses.get(lr / 2), "best": losses[lr], "twice": losses.get(2 * lr)}
-    return pd.DataFrame(rows, dtype=float).T.loc[[label for label in LABELS if label in rows]]
+    for run in _compared_runs(runs, "adam") + _compared_runs(runs, "accum-adam"):
+        key, lr = arm(run), run.rule["lr"]
+        if (key, lr) in trials:
+            rates = {"half": lr / 2, "once": lr, "twice": 2 * lr}
+            rows[key[:2]] = {"lr": lr} | {name: trials.get((key, rate)) for name, rate in rates.items()}
+    return pd.DataFrame({key: rows[key] for key in sorted(rows, key=lambda key: LABELS.index(key[1]))}, dtype=float).T
 
 # %% ../../nbs/analysis/headline.ipynb #b89050fc
 def chosen_intervals(
@@ -85,16 +115,13 @@ def chosen_intervals(
 
 def training_times(
     runs: list[Run],  # of any settings
-    bench: dict,  # as for `chosen_intervals`
+    benches: dict[str, dict],  # by `load_benches`
 ) -> pd.DataFrame:  # a row per bandwidth in Mbit/s and block, a column per label
     "Seconds of the whole training with IID data."
-    scores, step = resnet_scores(runs), steps_by_block(bench).rename(columns={"compute only": ONE})
+    slow, fast = benches["network-resnet50"], benches["network-resnet50-fast"]
+    scores, step = resnet_scores(runs), steps_by_block(slow, fast).rename(columns={"compute only": ONE})
     steps = scores[scores["alpha"] == math.inf].groupby("label")["steps"].first()
-    times = (step * steps)[[label for label in LABELS if label in steps]]
-    stream = next(run for run in study_runs(runs, "resnet50") if method_label(run) == STREAM)
-    is_trained = [stream.rule["sync_every"] in chosen_intervals(bench, mbit) for mbit, _ in times.index]
-    alone = times[ONE].groupby("block").transform("median")  # the same on every link
-    return times.assign(**{STREAM: times[STREAM].where(is_trained), ONE: alone})
+    return (step * steps)[[label for label in LABELS if label in steps]]
 
 # %% ../../nbs/analysis/headline.ipynb #0e20e63d
 def original_figures(
@@ -109,14 +136,27 @@ def original_figures(
     speedup = seconds["All-Reduce"] / seconds["decentralized"]
     return {"their_speedup": f"{speedup:.2f}"} | {f"their_{name}": f"{value:.1f}" for name, value in percent.items()}
 
+# %% ../../nbs/analysis/headline.ipynb #ab7eba8e
+def accuracy_table(
+    scores: pd.DataFrame,  # by `resnet_scores`
+) -> pd.DataFrame:  # ready to print
+    "Each method's accuracy and its paired difference from All-Reduce, without and with label skew."
+    rows = {label: {"method": label} for label in LABELS if label in {*scores["label"]}}
+    for split, alpha in {"IID": math.inf, "skew": scores["alpha"].min()}.items():
+        for label, runs in scores[scores["alpha"] == alpha].groupby("label"):
+            row = rows[str(label)]
+            row[f"top-1, {split}"] = f"{with_margin(*interval(runs['top1']), digits=1)} %"
+            row[f"difference, {split}"] = "" if label == ALLREDUCE else points(*interval(runs["gain"]))
+    return pd.DataFrame(rows.values()).fillna("-")
+
 # %% ../../nbs/analysis/headline.ipynb #a6d8046b
 def headline_table(
     scores: pd.DataFrame,  # by `resnet_scores`
     times: pd.DataFrame,  # by `training_times`
 ) -> pd.DataFrame:  # ready to print
-    "All-Reduce's accuracy, the other methods' paired differences from it, and the median time on each link."
-    table = paired_table(scores).set_axis(["method", "top-1, IID", "top-1, skew"], axis=1)
-    for mbit, seconds in times.groupby("mbit").median()[::-1].iterrows():
+    "Each method's mean accuracy with its interval, and its mean time on each link."
+    table = accuracy_table(scores)[["method", "top-1, IID", "top-1, skew"]].copy()
+    for mbit, seconds in times.groupby("mbit").mean()[::-1].iterrows():
         table[f"time, {link_name(float(str(mbit)))}"] = table["method"].map(seconds.dropna().map("{:,.0f} s".format))
     return table.fillna("-")
 
@@ -139,8 +179,8 @@ def _draw_accuracy(ax: Axes, scores: pd.DataFrame, labels: list[str]) -> None:
 
 
 def _draw_times(ax: Axes, times: pd.DataFrame) -> None:
-    "The median time on each link, from the fastest link to the slowest."
-    seconds = times.groupby("mbit").median()[::-1]
+    "The mean time on each link, from the fastest link to the slowest."
+    seconds = times.groupby("mbit").mean()[::-1]
     for place, (mbit, style) in enumerate(zip(seconds.index, _LINK_STYLES, strict=True)):
         rows = [row + 0.22 * (place - 1) for row in range(seconds.shape[1])]
         ax.semilogx(seconds.loc[mbit], rows, ls="", ms=6, label=link_name(mbit), **style)

@@ -25,6 +25,7 @@ TIMED = {  # label by method of `rscd bench network`
     "DDP": ALLREDUCE,
     "DDP by machines int4": HIERARCHICAL,
     "decent-dp alternating-exp-ring": DECENT,
+    "decent-dp alternating-exp-ring AdamW": DECENT,
     "GossipDataParallel int2 between machines": MACHINES,
     "DDP PowerSGD 8": "PowerSGD",
     "DiLoCo int4 16 between machines": DILOCO,
@@ -143,25 +144,26 @@ def link_name(mbit: float) -> str:
 
 
 def steps_by_block(
-    bench: dict,  # a record of `rscd bench network`
-) -> pd.DataFrame:  # a row per bandwidth in Mbit/s and block, a column per label
+    *benches: dict,  # records of `rscd bench network`, each with its own bandwidths
+) -> pd.DataFrame:  # a row per bandwidth in Mbit/s and block, a column per label; NaN where a method was not timed
     "Seconds per step. Within a block the methods take turns, so their times are paired."
-    seconds = pd.DataFrame(bench["rows"]).pivot_table("seconds", ["mbit", "block"], "method", aggfunc="median")
-    return seconds[[*TIMED]].rename(columns=TIMED)
+    rows = pd.DataFrame(row | {"method": TIMED[row["method"]]} for bench in benches for row in bench["rows"])
+    seconds = rows.pivot_table("seconds", ["mbit", "block"], "method", aggfunc="median")
+    return seconds.reindex(columns=[*dict.fromkeys(TIMED.values())])
 
 
 def measured_steps(
-    bench: dict,  # as for `steps_by_block`
+    *benches: dict,  # as for `steps_by_block`
 ) -> pd.DataFrame:  # a row per label, a column per bandwidth in Mbit/s
-    "Median seconds per step."
-    return steps_by_block(bench).groupby("mbit").median().T
+    "Mean seconds per step."
+    return steps_by_block(*benches).groupby("mbit").mean().T
 
 
 def forecast_steps(
-    bench: dict,  # as for `steps_by_block`
+    bench: dict,  # a record of `rscd bench network`
     gbit: float,  # bandwidth between the nodes, in Gbit/s
 ) -> pd.Series:  # by label
     "Seconds per step of ResNet-50 on two nodes of four A40 GPUs, by the cost model."
     cluster = Machines(A40_SECONDS, nodes=2, per_node=4, between=Link(30e-6, gbit * 1e9 / 8), tree=True)
-    fixed = {label: bench["methods"][name] for name, label in TIMED.items() if label != STREAM}
+    fixed = {TIMED[name]: method for name, method in bench["methods"].items() if TIMED[name] != STREAM}
     return pd.Series({label: resnet50_step_seconds(method, cluster) for label, method in fixed.items()})

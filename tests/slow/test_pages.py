@@ -12,7 +12,7 @@ from rscd_nb.analysis.report_readme import is_filled
 from rscd_nb.core import UserError
 
 ROOT = Path(__file__).resolve().parents[2]
-DECENT, DILOCO = (f"records/pavements_grouped-{arm}.jsonl" for arm in ("decent_dp", "diloco"))
+DECENT, DILOCO = (f"records/pavements_grouped-{arm}.jsonl" for arm in ("decent_dp_adam", "diloco"))
 
 
 def is_headline(record: dict) -> bool:
@@ -53,8 +53,8 @@ class Pages(unittest.TestCase):
         self.assertEqual(margin, same_margin)
 
     def test_claim_without_support_stops_the_page(self):
-        edit(self.reports / DECENT, lambda run: add_points(run, 20))
-        with self.assertRaisesRegex(UserError, "index.ipynb claims what the records do not say: decent-dp ends below"):
+        edit(self.reports / DECENT, lambda run: add_points(run, -20))
+        with self.assertRaisesRegex(UserError, "index.ipynb claims what the records do not say: decent-dp has no"):
             write_readme(self.reports, self.readme)
         self.assertFalse(self.readme.exists())
 
