@@ -11,7 +11,7 @@ import sys
 import tempfile
 import traceback
 import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import filterfalse
 from pathlib import Path
@@ -330,14 +330,16 @@ def drop_widget_scripts(site: Path) -> None:
         path.write_text(WIDGET_SCRIPTS.sub("", path.read_text()))
 
 
-def main() -> None:
-    """Build the site."""
+def main(omitted: Iterable[str] = ()) -> None:
+    """Build the site. Its test has some notebooks `omitted` from rendering, by their paths in nbs/."""
     command = quarto.find_or_install()  # first: without it there will be no site
     with tempfile.TemporaryDirectory() as folder:  # not _proc, which nbdev_readme takes for its cache
         process_notebooks(tree := Path(folder, "site"))
         show_panels(tree)
         add_pages(tree)
         link_within(tree)
+        for page in omitted:
+            (tree / page).unlink()
         subprocess.run([command, "render", "--no-cache"], cwd=tree, check=True)
         drop_widget_scripts(tree / "_docs")
         shutil.rmtree(ROOT / "_docs", ignore_errors=True)

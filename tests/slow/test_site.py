@@ -1,132 +1,46 @@
-"""The documentation site is built, and crawled as a reader would: no dead link, no missing picture, no raw marker."""
+"""The documentation site is built and crawled.
+
+nbdev processes every notebook. Quarto takes seconds per page, so of the modules it renders only the chapters and the
+first of each section. `Makefile::pages` checks the links of all notebooks in their source."""
 
 import json
-import re
 import shutil
 import subprocess
 import sys
-import tempfile
-import unittest
-from functools import cached_property
-from html.parser import HTMLParser
 from pathlib import Path
-from urllib.parse import unquote, urldefrag
 
+import execute
+import pytest
 import quarto
+from crawl import Site
+
+from docs import code_sections
 
 ROOT = Path(__file__).resolve().parents[2]
 COPY = 'git ls-files -z --cached --others --exclude-standard | xargs -0 cp --parents -t "$0"; cd "$0"; git init -q'
-# Of nbdev, Quarto and widgets.
-MARKERS = re.compile(r"`?\{python\}|^:::|\{fig-alt=|\{\.btn|^#\| |\{\{<|VBox\(|output-file:", re.M)
-EXPLAINS_MARKERS = "report_text.html"
-ELSEWHERE = re.compile(r"(https?:)?//")
-IN_STYLES = re.compile(r"""(?:@import\s*|url\()["']?((?:https?:)?//[^"')]+)""")  # what a style sheet loads
+BUILD = "import sys; sys.path.insert(0, '.ci'); import docs; docs.main(omitted=sys.argv[1:])"
 
 
-class Page(HTMLParser):
-    """What a rendered page links to and shows, its anchors, and its text outside code."""
-
-    def __init__(self, path: Path):
-        super().__init__()
-        self.targets: list[str] = []
-        self.loads: list[str] = []  # what a browser fetches unasked
-        self.anchors: set[str] = set()
-        self.prose: list[str] = []
-        self.inside: list[str] = []  # elements whose text is not prose
-        self.feed(path.read_text())
-
-    def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
-        """Collect addresses and names."""
-        for name, value in attrs:
-            if name in ("href", "src") and value:
-                self.targets.append(value)
-                if name == "src" or ("rel", "stylesheet") in attrs:
-                    self.loads.append(value)
-            elif name in ("id", "name") and value:
-                self.anchors.add(value)
-        if tag in ("pre", "code", "script", "style"):
-            self.inside.append(tag)
-
-    def handle_endtag(self, tag: str) -> None:
-        """Leave code."""
-        if self.inside and self.inside[-1] == tag:
-            self.inside.pop()
-
-    def handle_data(self, data: str) -> None:
-        """Collect prose, and inline expressions that nobody has filled in: Quarto sets them as code."""
-        if not self.inside or (self.inside == ["code"] and data.startswith("{python} ")):
-            self.prose.append(data)
+def test_crawl_excuses_only_omitted_pages(tmp_path):
+    links = ["00_core.ipynb", "core.html#name", "lost.html", "#nowhere"]
+    (tmp_path / "index.html").write_text("".join(f'<a href="{link}">link</a>' for link in links))
+    assert len(Site(tmp_path).problems()) == 4
+    assert [problem.split()[1] for problem in Site(tmp_path, ["00_core.ipynb"]).problems()] == links[2:]
 
 
-class Site:
-    """A rendered site."""
-
-    def __init__(self, folder: Path):
-        self.folder = folder
-
-    @cached_property
-    def pages(self) -> dict[Path, Page]:
-        """Its pages, by their files."""
-        return {path.resolve(): Page(path) for path in sorted(self.folder.rglob("*.html"))}
-
-    def dead(self) -> list[str]:
-        """Links and pictures that lead nowhere."""
-        wrong = []
-        for path, page in self.pages.items():
-            for target in dict.fromkeys(page.targets):
-                if re.match(r"[a-z][a-z0-9+.-]*:|//", target):
-                    continue
-                file, anchor = urldefrag(unquote(target))
-                to = (path.parent / file).resolve() if file else path
-                to = to / "index.html" if to.is_dir() else to
-                if not to.is_file():
-                    wrong.append(f"{path.name}: {target} does not exist")
-                elif anchor and to in self.pages and anchor not in self.pages[to].anchors:
-                    wrong.append(f"{path.name}: {target} has no such place")
-        return wrong
-
-    def unreachable(self) -> set[Path]:
-        """Pages that no chain of links from the front page leads to."""
-        unseen, queue = set(self.pages), [(self.folder / "index.html").resolve()]
-        for path in queue:
-            if path in unseen:
-                unseen.remove(path)
-                files = {urldefrag(unquote(target)).url for target in self.pages[path].targets}
-                queue += [(path.parent / file).resolve() for file in files if file.endswith(".html")]
-        return unseen
-
-    def from_elsewhere(self) -> set[str]:
-        """Scripts, styles, fonts and pictures that come from other servers."""
-        loads = {address for page in self.pages.values() for address in page.loads if ELSEWHERE.match(address)}
-        return loads.union(*(IN_STYLES.findall(path.read_text()) for path in self.folder.rglob("*.css")))
-
-    def raw(self) -> list[str]:
-        """Markers that a reader sees."""
-        found = ((path, MARKERS.search("".join(page.prose))) for path, page in self.pages.items())
-        return [f"{path.name}: {marker[0]!r}" for path, marker in found if marker and path.name != EXPLAINS_MARKERS]
-
-
-class Built(unittest.TestCase):
-    """A copy of the repository, as `make docs` builds it."""
-
-    def test_site_is_whole(self):
-        if not (quarto.find() or any(map(shutil.which, quarto.CLIENTS))):
-            print("skipped the site: there is no Quarto, and no micromamba to bring it")  # .ci/test.py counts this line
-            self.skipTest("no Quarto")
-        with tempfile.TemporaryDirectory() as folder:
-            subprocess.run(["bash", "-c", COPY, folder], cwd=ROOT, check=True)
-            subprocess.run([sys.executable, ".ci/docs.py"], cwd=folder, check=True)
-            site = Site(Path(folder) / "_docs")
-            self.assertGreater(len(site.pages), 150)
-            self.assertEqual(site.dead(), [])
-            self.assertEqual(site.unreachable(), set())
-            linked = [target for page in site.pages.values() for target in page.targets]
-            self.assertIn(
-                "../distributed/data_parallel.html#gossipdataparallel",
-                linked,
-                "nbdev has not linked names in backticks",
-            )
-            self.assertEqual(site.raw(), [])
-            self.assertEqual(site.from_elsewhere(), set())
-            searched = json.loads((site.folder / "search.json").read_text())
-            self.assertTrue(any("install" in section["title"].lower() for section in searched))
+def test_site(tmp_path):
+    if not (quarto.find() or any(map(shutil.which, quarto.CLIENTS))):
+        print("\nskipped the site: there is no Quarto, and no micromamba to bring it")  # .ci/test.py counts this line
+        pytest.skip("no Quarto")
+    kept = {*execute.WALKTHROUGH, "nbs/distributed/data_parallel.ipynb"}
+    later = {f"nbs/{page}" for section in code_sections() for page in section["contents"][1:]} - kept
+    omitted = [page.removeprefix("nbs/") for page in later if execute.is_module(ROOT / page)]
+    subprocess.run(["bash", "-c", COPY, tmp_path], cwd=ROOT, check=True)
+    subprocess.run([sys.executable, "-c", BUILD, *omitted], cwd=tmp_path, check=True)
+    site = Site(tmp_path / "_docs", omitted)
+    assert len(site.pages) > 60
+    assert site.problems() == []
+    linked = [target for page in site.pages.values() for target in page.targets]
+    assert "../distributed/data_parallel.html#gossipdataparallel" in linked, "nbdev has not linked names in backticks"
+    searched = json.loads((site.folder / "search.json").read_text())
+    assert any("install" in section["title"].lower() for section in searched)
