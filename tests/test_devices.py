@@ -76,11 +76,6 @@ class PretendTwoWorkers(device_training.Methods):
 
 
 @pytest.mark.slow
-class PretendTwoByTwoWorkers(device_training.Methods):
-    variants, workers, each = {"hierarchical_int4": VARIANTS[:1], "gossip_between_machines": VARIANTS[1:2]}, 4, 2
-
-
-@pytest.mark.slow
 class PretendLoops(device_loops.Loops):
     kind = "pretend"
 

@@ -2,11 +2,13 @@
 
 import re
 import unittest
+from itertools import cycle
 from pathlib import Path
 
 import device_training
 from device_costs import memory_table
 from device_fixture import why_unavailable
+from device_training import SETTINGS, VARIANTS
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "gpus.md"
 
@@ -16,7 +18,11 @@ class TwoWorkers(device_training.Methods):
 
 
 class TwoByTwoWorkers(device_training.Methods):
+    """Two workers cover every pair of setting and variant. Here the variants take turns."""
+
     workers, each = 4, 2
+    variants = {setting: [variant] for setting, variant in zip(SETTINGS, cycle(VARIANTS))}
+    variants |= dict.fromkeys(("hierarchical_int4", "gossip_between_machines"), VARIANTS)
 
 
 @unittest.skipIf(why_unavailable("pretend"), why_unavailable("pretend"))
