@@ -330,6 +330,7 @@ website:
           - reporting/curves.ipynb
           - reporting/classes.ipynb
           - reporting/original_study.ipynb
+          - reporting/skew_baselines.ipynb
           - analysis/runs_method.ipynb
           - analysis/runs_results.ipynb
       - section: Interfaces and integrations
