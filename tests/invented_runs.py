@@ -53,7 +53,7 @@ def write(folder: Path, record: dict, lines: list[dict]) -> None:
 
 
 def write_study(folder: Path, seeds: int) -> None:
-    """The ten configurations of config/sweep/study.toml, each with so many seeds."""
+    """The configurations of config/sweep/study.toml, each with so many seeds."""
     from rscd_nb.jobs.sweep import load_sweep
 
     rng = np.random.default_rng(0)
