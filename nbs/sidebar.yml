@@ -331,6 +331,8 @@ website:
           - reporting/classes.ipynb
           - reporting/original_study.ipynb
           - reporting/skew_baselines.ipynb
+          - reporting/skew_causes.ipynb
+          - reporting/skew_recipe.ipynb
           - analysis/runs_method.ipynb
           - analysis/runs_results.ipynb
       - section: Interfaces and integrations

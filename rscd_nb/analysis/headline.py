@@ -46,7 +46,8 @@ def _row(run: Run) -> dict:
 
 
 def _resnet_runs(runs: list[Run]) -> list[Run]:
-    return [run for run in runs if run.setting.data == "pavements_grouped" and "resnet50" in run.setting.model]
+    runs = [run for run in runs if run.setting.data == "pavements_grouped" and "resnet50" in run.setting.model]
+    return [run for run in runs if not run.record["arm"].endswith(("recipe", "control"))]  # these have their own table
 
 
 def _compared_runs(runs: list[Run], optimizer: str) -> list[Run]:
@@ -77,7 +78,7 @@ def paired_figures(
 ) -> dict[str, str]:  # by the names that the pages use
     "Points of top-1 above All-Reduce, with their intervals, without and with label skew."
     top1 = top1_by_optimizer(runs)
-    arms = {"decent": ("Adam", DECENT), "accum": ("AccumAdam", DECENT), "gossip": ("Adam", MACHINES)}
+    arms = {"decent": ("Adam", DECENT), "gossip": ("Adam", MACHINES)}
     gains = {name: top1[arm] - top1["Adam", ALLREDUCE] for name, arm in arms.items()}
     splits = {"iid": math.inf, "skew": min(top1.index.unique("alpha"))}
     return {f"{name}_{split}": points(*interval(gains[name][splits[split]])) for name in arms for split in splits}
@@ -127,14 +128,15 @@ def training_times(
 def original_figures(
     records: str | Path,  # folder with published.csv
 ) -> dict[str, str]:  # by the names that the pages use
-    "decent-dp's speedup and both top-1 accuracies on A40 nodes, and decent-dp's top-5 accuracy without and with skew."
+    "decent-dp's speedup by GPU, its largest top-1 difference from All-Reduce, and its top-5 accuracy by split."
     published = pd.read_csv(Path(records, "published.csv"))
-    on_a40 = published[published["machines"].str.contains("A40")].set_index("method")
-    seconds, top1, top5 = on_a40["seconds"], on_a40["top1"], published.groupby("images")["top5"].first()
-    percent = {"allreduce": top1["All-Reduce"], "decent": top1["decentralized"]}
+    published["gpu"] = published["machines"].str.extract(r"\b(A\d+)")[0].str.lower()
+    seconds, top1 = (published.pivot_table(column, "gpu", "method") for column in ("seconds", "top1"))
+    speedups, top5 = seconds["All-Reduce"] / seconds["decentralized"], published.groupby("images")["top5"].first()
+    percent = {"gap": (top1["All-Reduce"] - top1["decentralized"]).abs().max()}
     percent |= {"iid": top5["even split"], "skew": top5["Dirichlet(0.1)"]}
-    speedup = seconds["All-Reduce"] / seconds["decentralized"]
-    return {"their_speedup": f"{speedup:.2f}"} | {f"their_{name}": f"{value:.1f}" for name, value in percent.items()}
+    figures = {f"their_{gpu}": f"{speedup:.2f}" for gpu, speedup in speedups.items()}
+    return figures | {f"their_{name}": f"{value:.1f}" for name, value in percent.items()}
 
 # %% ../../nbs/analysis/headline.ipynb #ab7eba8e
 def accuracy_table(
