@@ -12,13 +12,16 @@ import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import TYPE_CHECKING
 from urllib.parse import unquote
 
 from bs4 import BeautifulSoup, Tag
-from nbformat import NotebookNode
 from tabulate import tabulate
 
 from .number_format import plain
+
+if TYPE_CHECKING:  # takes seconds to import, unless `jobs.processes` does it first
+    from nbformat import NotebookNode
 
 # %% ../../nbs/analysis/report_markdown.ipynb #32f1216d
 PICTURES = {"image/png": ".png", "image/jpeg": ".jpg", "image/gif": ".gif", "image/svg+xml": ".svg"}
@@ -80,7 +83,7 @@ def _as_code(text: str) -> str:
     return f"{fence}\n{text}\n{fence}" if text.strip() else ""
 
 
-def _from_output(output: NotebookNode, page: Page) -> str:
+def _from_output(output: "NotebookNode", page: Page) -> str:
     data, figure = output.get("data", {}), output.get("metadata", {}).get("figure")
     if output["output_type"] == "stream":
         return _as_code(output["text"]) if output["name"] == "stdout" else ""  # warnings are the terminal's
@@ -118,7 +121,7 @@ def _with_display_math(text: str) -> str:
     return _ENVIRONMENT.sub(lambda found: f"\n$$\n{found[1]}\n$$\n" if found[1] else found[0], text)
 
 
-def _from_prose(cell: NotebookNode, folder: Path, page: Page) -> str:
+def _from_prose(cell: "NotebookNode", folder: Path, page: Page) -> str:
     "A Markdown cell, whose pasted pictures and pictures beside the notebook become files of the page."
 
     def copied(found: re.Match) -> str:
@@ -137,7 +140,7 @@ def _from_prose(cell: NotebookNode, folder: Path, page: Page) -> str:
 
 # %% ../../nbs/analysis/report_markdown.ipynb #23dbdb3a
 def to_page(
-    notebook: NotebookNode,  # executed
+    notebook: "NotebookNode",  # executed
     name: str,  # of the page
     folder: Path,  # that the notebook lies in
 ) -> Page:

@@ -7,10 +7,12 @@ __all__ = ['define']
 
 # %% ../../nbs/analysis/report_text.ipynb #f059e6c2
 import re
-
-from nbformat import NotebookNode
+from typing import TYPE_CHECKING
 
 from ..core import UserError
+
+if TYPE_CHECKING:  # takes seconds to import, unless `jobs.processes` does it first
+    from nbformat import NotebookNode
 
 # %% ../../nbs/analysis/report_text.ipynb #b4fb87d8
 def define(
@@ -27,7 +29,7 @@ def define(
 _NAMED = re.compile(r"`\{python\} (\w+)`")
 
 
-def _take_values(notebook: NotebookNode) -> dict[str, str]:
+def _take_values(notebook: "NotebookNode") -> dict[str, str]:
     "The values that an executed notebook has defined; their outputs are removed."
     values: dict[str, str] = {}
     for cell in notebook.cells:
@@ -43,7 +45,7 @@ def _take_values(notebook: NotebookNode) -> dict[str, str]:
 
 
 def insert_values(
-    notebook: NotebookNode,  # executed
+    notebook: "NotebookNode",  # executed
 ) -> None:  # raises UserError for a name without a value, and for a value without a place
     "Put the defined values in their places in the prose."
     values = _take_values(notebook)
