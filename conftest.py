@@ -18,6 +18,7 @@ from unittest.mock import patch
 
 # Threads of processes side by side would wait for each other's cores, ten times as long as they compute.
 os.environ["OMP_NUM_THREADS"] = "1"
+os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")  # where a test asks for more threads, they do not spin
 os.environ.setdefault("THP_MEM_ALLOC_ENABLE", "1")  # torch then puts large tensors in huge pages: fewer page faults
 
 import cases

@@ -3,6 +3,7 @@ import argparse
 import json
 import os
 import secrets
+import shutil
 import signal
 import subprocess
 import sys
@@ -53,6 +54,7 @@ def copy_tree(to: Path) -> None:
     names = subprocess.run(["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"], cwd=ROOT, capture_output=True, check=True).stdout
     to.mkdir()
     subprocess.run(["xargs", "-0", "cp", "--parents", "-t", str(to)], cwd=ROOT, input=names, check=True)
+    shutil.copytree(ROOT / "rscd_nb", to / "rscd_nb", dirs_exist_ok=True, ignore=shutil.ignore_patterns("*.pyc*", "*.tmp*"))  # with numba's compiled kernels, which git ignores
     subprocess.run("git init -q && git add -A", shell=True, cwd=to, check=True)
 
 

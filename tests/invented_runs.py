@@ -50,15 +50,3 @@ def invent(name, cfg: Config, rng, top1=70.0, classes=CLASSES, **facts):
 def write(folder: Path, record: dict, lines: list[dict]) -> None:
     write_atomic(folder / record["run"] / "record.json", json.dumps(record))
     write_atomic(folder / record["run"] / "metrics.jsonl", "".join(json.dumps(line) + "\n" for line in lines))
-
-
-def write_study(folder: Path, seeds: int) -> None:
-    """The configurations of config/sweep/study.toml, each with so many seeds."""
-    from rscd_nb.jobs.sweep import load_sweep
-
-    rng = np.random.default_rng(0)
-    for number, cfg in enumerate(load_sweep("config/sweep/study.toml").configs):
-        for seed in range(seeds):
-            seeded = cfg.model_copy(update={"train": cfg.train.model_copy(update={"seed": seed})})
-            top1 = 85 - (6 if cfg.train.strategy == "allreduce" else 9) * max(0, 0.5 - np.log10(cfg.data.alpha)) ** 2
-            write(folder, *invent(f"RSCD-{number}-s{seed}", seeded, rng, top1))
