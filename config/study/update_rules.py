@@ -20,7 +20,7 @@ from rscd_nb.jobs.launch import run_workers
 from rscd_nb.jobs.netlab import network
 from rscd_nb.models.resnet50 import make_model
 
-RULE, BLOCKS, BATCH = "rscd_nb.algorithms.baselines.dpsgd:DPSGD", 15, 16  # images per worker
+RULE, BLOCKS, BATCH = "rscd_nb.algorithms.baselines.dpsgd:DPSGD", 25, 16  # images per worker
 
 
 def real(model: str) -> list[tuple[float, float]]:

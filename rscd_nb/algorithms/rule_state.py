@@ -20,6 +20,19 @@ from ..core import UserError
 from ..distributed.compression import dense_stride
 
 # %% ../../nbs/algorithms/rule_state.ipynb #be16afec
+_LEAST_SHUFFLED = 4096  # elements; for fewer, the calls cost more than they save
+
+
+def _copy_as(tensor: Tensor, like: Tensor) -> Tensor:
+    "A copy of the tensor with the strides of `like`."
+    is_large_on_cpu = tensor.is_cpu and tensor.numel() >= _LEAST_SHUFFLED
+    if not (is_large_on_cpu and tensor.is_contiguous() and like.is_contiguous(memory_format=torch.channels_last)):
+        return tensor.new_empty_strided(like.shape, like.stride()).copy_(tensor)
+    pixels = tensor.view(1, len(tensor), 1, -1).permute(0, 3, 1, 2)  # one for each filter
+    shuffled = torch.channel_shuffle(pixels, tensor.shape[1]).contiguous(memory_format=torch.channels_last)
+    return shuffled.as_strided(like.shape, like.stride())
+
+# %% ../../nbs/algorithms/rule_state.ipynb #db3c8537
 def describe(value: Any) -> str:
     "A value in an error message."
     if isinstance(value, Tensor):
@@ -90,7 +103,7 @@ class FlatWeights:
         self.keep_edits() if x is None else self._view(x)
         for p, own in zip(self._params, self._formats):
             if p.stride() != own.stride():
-                p.data = p.new_empty_strided(own.shape, own.stride()).copy_(p)
+                p.data = _copy_as(p, own)
 
     @torch.no_grad()
     def keep_edits(self) -> None:

@@ -8,7 +8,7 @@ __all__ = []
 # %% ../../../nbs/distributed/comm/neighbors.ipynb #524d9c27
 import zlib
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -42,12 +42,14 @@ def neighborhoods(topology: Topology, ranks: Iterable[int]) -> dict[int, list[Ne
     return found
 
 # %% ../../../nbs/distributed/comm/neighbors.ipynb #2493600b
-def weighted_sum(weights: Mapping[int, float], tensors: Mapping[int, Tensor]) -> Tensor:
-    "The sum of `weights[j] * tensors[j]`, as a new tensor."
+def weighted_sum(weights: Mapping[int, float], tensors: Mapping[int, Tensor], reusable: Container[int] = ()) -> Tensor:
+    "The sum of `weights[j] * tensors[j]`, as a new tensor or in the memory of a `reusable` one."
     first, *others = sorted(weights, key=lambda j: -weights[j])  # partial sums stay positive
     if not others or abs(sum(weights.values()) - 1) > 1e-6:
         return sum((weights[j] * tensors[j] for j in others), weights[first] * tensors[first])
-    mean, total, result = tensors[first], weights[first], torch.empty_like(tensors[first])
+    mean, total = tensors[first], weights[first]
+    free = [tensors[j] for j in (first, others[0]) if j in reusable]  # only the first interpolation reads these
+    result = free[0] if free else torch.empty_like(mean)
     for j in others:
         total += weights[j]
         mean = torch.lerp(mean, tensors[j], weights[j] / total, out=result)
@@ -200,7 +202,7 @@ class NeighborExchange:
             arrived = {j: t.to(device) for j, t in inbox.items()}
             if call.kind == "exchange":
                 return arrived
-            return weighted_sum(call.around.weights, arrived | {rank: sent[id(call.own)].to(device)})
+            return weighted_sum(call.around.weights, arrived | {rank: sent[id(call.own)].to(device)}, arrived)
 
         return result
 
