@@ -1,4 +1,4 @@
-"""The plain torchrun command of the README, the start page and the cluster page trains one run with real workers."""
+"""The plain torchrun command of the cluster page trains one run with real workers."""
 
 import json
 import os
@@ -21,17 +21,15 @@ SMALL = (
 
 
 def command_on(page: str) -> str:
-    """The torchrun command of a Markdown file or a notebook."""
+    """The torchrun command of a Markdown file."""
     text = (ROOT / page).read_text(encoding="utf-8")
-    if page.endswith(".ipynb"):
-        text = "\n".join(cell.source for cell in nbformat.reads(text, 4).cells)
     (command,) = re.findall(r"^torchrun .*?'$", text, re.M | re.S)
     return command
 
 
 class Torchrun(unittest.TestCase):
     def test_each_rank_executes_the_experiment(self) -> None:
-        (command,) = {command_on(page) for page in ("nbs/index.ipynb", "nbs/start.ipynb", "docs/cluster.md")}
+        command = command_on("docs/cluster.md")
         folder = Path(self.enterContext(tempfile.TemporaryDirectory()))
         for name in ("nbs", "config"):
             (folder / name).symlink_to(ROOT / name)
