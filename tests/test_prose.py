@@ -10,7 +10,7 @@ from markdown_it import MarkdownIt
 from rscd_nb.reporting.update_rules import RULES
 
 ROOT = Path(__file__).resolve().parent.parent
-NAMES = r"CIFAR-\d+|ResNet-\d+|A40|A100|fp32|[Tt]op-[15]|95 %|30_topology"  # they count nothing
+NAMES = r"CIFAR-\d+|ResNet-\d+|A40|A100|fp32|bf16|[Tt]op-[15]|95 %|30_topology"  # they count nothing
 CODE = r"`[^`]*`|\]\([^)]*\)"  # inline code, values that a cell defines, and where links lead
 
 

@@ -16,13 +16,13 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import LogLocator
 
 from rscd_nb.analysis.factors import OPTIMIZERS
-from rscd_nb.analysis.number_format import points, with_margin
+from rscd_nb.analysis.number_format import brief, points, with_margin
 from rscd_nb.analysis.road_surfaces import (
     ALLREDUCE,
     DECENT,
     LABELS,
-    MACHINES,
     ONE,
+    POWERSGD,
     condition_of,
     gain_of,
     link_name,
@@ -31,6 +31,7 @@ from rscd_nb.analysis.road_surfaces import (
 )
 from rscd_nb.analysis.runs import Run
 from rscd_nb.analysis.statistics import interval
+from rscd_nb.methods import colour_of_label
 
 # %% ../../nbs/analysis/headline.ipynb #5f7e5a3f
 def _is_on_one_machine(run: Run) -> bool:
@@ -72,17 +73,6 @@ def top1_by_optimizer(
     scores = pd.concat([resnet_scores(runs, optimizer) for optimizer in ("adam", "accum-adam")])
     return scores.pivot(index=["alpha", "seed"], columns=["optimizer", "label"], values="top1")
 
-# %% ../../nbs/analysis/headline.ipynb #1375391d
-def paired_figures(
-    runs: list[Run],  # of any settings
-) -> dict[str, str]:  # by the names that the pages use
-    "Points of top-1 above All-Reduce, with their intervals, without and with label skew."
-    top1 = top1_by_optimizer(runs)
-    arms = {"decent": ("Adam", DECENT), "gossip": ("Adam", MACHINES)}
-    gains = {name: top1[arm] - top1["Adam", ALLREDUCE] for name, arm in arms.items()}
-    splits = {"iid": math.inf, "skew": min(top1.index.unique("alpha"))}
-    return {f"{name}_{split}": points(*interval(gains[name][splits[split]])) for name in arms for split in splits}
-
 # %% ../../nbs/analysis/headline.ipynb #e754ac68
 def rate_search(
     runs: list[Run],  # of any settings
@@ -122,7 +112,8 @@ def training_times(
     slow, fast = benches["network-resnet50"], benches["network-resnet50-fast"]
     scores, step = resnet_scores(runs), steps_by_block(slow, fast).rename(columns={"compute only": ONE})
     steps = scores[scores["alpha"] == math.inf].groupby("label")["steps"].first()
-    return (step * steps)[[label for label in LABELS if label in steps]]
+    steps[POWERSGD] = steps[ALLREDUCE]
+    return (step * steps)[[label for label in dict.fromkeys((ALLREDUCE, POWERSGD, *LABELS)) if label in steps]]
 
 # %% ../../nbs/analysis/headline.ipynb #0e20e63d
 def original_figures(
@@ -156,36 +147,39 @@ def headline_table(
     scores: pd.DataFrame,  # by `resnet_scores`
     times: pd.DataFrame,  # by `training_times`
 ) -> pd.DataFrame:  # ready to print
-    "Each method's mean accuracy with its interval, and its mean time on each link."
-    table = accuracy_table(scores)[["method", "top-1, IID", "top-1, skew"]].copy()
+    "Each method's mean accuracy with its interval, and its mean time on each link to two digits."
+    table = accuracy_table(scores).set_index("method")[["top-1, IID", "top-1, skew"]].reindex([*times])
     for mbit, seconds in times.groupby("mbit").mean()[::-1].iterrows():
-        table[f"time, {link_name(float(str(mbit)))}"] = table["method"].map(seconds.dropna().map("{:,.0f} s".format))
-    return table.fillna("-")
+        table[f"time, {link_name(float(str(mbit)))}"] = seconds.dropna().map(lambda s: f"{float(brief(s)):,g} s")
+    return table.fillna("-").reset_index()
 
 # %% ../../nbs/analysis/headline.ipynb #c618b932
-_LINK_STYLES = (
-    {"marker": "o", "color": "#0072B2"},
-    {"marker": "s", "color": "#009E73"},
-    {"marker": "^", "color": "#D55E00"},
-)
+_LINK_MARKERS = "os^"
+
+
+def _color(label: str) -> str:
+    return "0.45" if label == ONE else colour_of_label(label)
 
 
 def _draw_accuracy(ax: Axes, scores: pd.DataFrame, labels: list[str]) -> None:
     "Each seed's final accuracy, and the mean with its interval."
     for row, label in enumerate(labels):
         top1 = scores[(scores["label"] == label) & (scores["alpha"] == math.inf)]["top1"]
+        if top1.empty:
+            continue
         mean, margin = interval(top1)
         ax.plot(top1, [row + 0.2] * len(top1), "|", color="0.55")
-        ax.errorbar(mean, row, xerr=margin, fmt="o", color="black", ms=5, lw=1.2)
+        ax.errorbar(mean, row, xerr=margin, fmt="o", color=_color(label), ms=5, lw=1.2)
     ax.set(xlabel="final top-1 accuracy (%)")
 
 
 def _draw_times(ax: Axes, times: pd.DataFrame) -> None:
     "The mean time on each link, from the fastest link to the slowest."
     seconds = times.groupby("mbit").mean()[::-1]
-    for place, (mbit, style) in enumerate(zip(seconds.index, _LINK_STYLES, strict=True)):
+    for place, (mbit, marker) in enumerate(zip(seconds.index, _LINK_MARKERS, strict=True)):
         rows = [row + 0.22 * (place - 1) for row in range(seconds.shape[1])]
-        ax.semilogx(seconds.loc[mbit], rows, ls="", ms=6, label=link_name(mbit), **style)
+        ax.semilogx(seconds.loc[mbit], rows, marker, ms=6, mfc="none", mec="black", mew=0.6, label=link_name(mbit))
+        ax.scatter(seconds.loc[mbit], rows, 36, [*map(_color, seconds)], marker=marker, lw=0)
     ax.axvline(times[ONE].median(), color="0.55", lw=0.8, ls="--", zorder=0)
     ax.set(xlabel="training time (s)")
     ax.xaxis.set(major_locator=LogLocator(subs=(1, 3)), major_formatter="{x:,.0f}")

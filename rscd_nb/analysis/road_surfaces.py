@@ -19,6 +19,7 @@ from ..methods import METHODS
 # %% ../../nbs/analysis/road_surfaces.ipynb #7d53cb4a
 ALLREDUCE, HIERARCHICAL = METHODS["ddp"].label, METHODS["ddp-machines"].label
 DECENT, DILOCO, ONE = METHODS["decent-dp"].label, METHODS["diloco"].label, "one machine"
+POWERSGD, BF16 = METHODS["powersgd"].label, f"{ALLREDUCE}, bf16"
 LABELS = (ALLREDUCE, HIERARCHICAL, DECENT, MACHINES, WORKERS, DILOCO, STREAM, ONE)
 TIMED = {  # label by method of `rscd bench network`
     "compute only": "compute only",
@@ -27,7 +28,7 @@ TIMED = {  # label by method of `rscd bench network`
     "decent-dp alternating-exp-ring": DECENT,
     "decent-dp alternating-exp-ring AdamW": DECENT,
     "GossipDataParallel int2 between machines": MACHINES,
-    "DDP PowerSGD 8": "PowerSGD",
+    "DDP PowerSGD 8": POWERSGD,
     "DiLoCo int4 16 between machines": DILOCO,
     "Gossip auto between machines": STREAM,
 }
@@ -162,8 +163,9 @@ def measured_steps(
 def forecast_steps(
     bench: dict,  # a record of `rscd bench network`
     gbit: float,  # bandwidth between the nodes, in Gbit/s
-) -> pd.Series:  # by label
+) -> pd.Series:  # by label, and for `BF16`
     "Seconds per step of ResNet-50 on two nodes of four A40 GPUs, by the cost model."
     cluster = Machines(A40_SECONDS, nodes=2, per_node=4, between=Link(30e-6, gbit * 1e9 / 8), tree=True)
     fixed = {TIMED[name]: method for name, method in bench["methods"].items() if TIMED[name] != STREAM}
+    fixed[BF16] = fixed[ALLREDUCE] | {"wire": "bf16"}
     return pd.Series({label: resnet50_step_seconds(method, cluster) for label, method in fixed.items()})

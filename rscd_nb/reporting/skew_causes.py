@@ -13,6 +13,7 @@ from matplotlib.figure import Figure
 from rscd_nb.analysis.road_surfaces import ALLREDUCE
 from rscd_nb.analysis.runs import WORKERS, Run
 from rscd_nb.analysis.statistics import interval
+from rscd_nb.methods import colour_of_label
 
 # %% ../../nbs/reporting/skew_causes.ipynb #810e1c0a
 _STAGES = {  # the split, All-Reduce's arm and gossip's
@@ -46,16 +47,20 @@ def stage_effects(
     return {str(stage): interval(gains) for stage, gains in top1.diff(axis=1).iloc[:, 1:].items()}
 
 # %% ../../nbs/reporting/skew_causes.ipynb #0ae43b05
-_STYLES = {ALLREDUCE: (-0.08, "o-", "black"), WORKERS: (0.08, "s-", "#D55E00")}  # offset, format and color
+_STYLES = {ALLREDUCE: (-0.08, "o-"), WORKERS: (0.08, "s-")}  # offset and format
 
 
 def draw_causes(
     top1: pd.DataFrame,  # by `top1_by_stage`
+    batchnorm_iid: float,  # All-Reduce's top-1 accuracy with BatchNorm on IID data
 ) -> Figure:
     "Each method's accuracy from stage to stage: the seeds, and their mean with its interval."
     fig, ax = plt.subplots(figsize=(8.4, 3.3), layout="constrained")
     stages = [*_STAGES]
-    for method, (offset, style, color) in _STYLES.items():
+    label = f"{ALLREDUCE} with BatchNorm on IID data"
+    ax.axhline(batchnorm_iid, color=colour_of_label(ALLREDUCE), ls="--", lw=1, label=label)
+    for method, (offset, style) in _STYLES.items():
+        color = colour_of_label(method)
         places = [stages.index(stage) + offset for stage in top1[method]]
         means, margins = zip(*(interval(top1[method, stage]) for stage in top1[method]))
         ax.plot([place + 0.7 * offset for place in places], top1[method].T, "_", color=color, alpha=0.5)
