@@ -36,7 +36,7 @@ WORKERS, PER_MACHINE, BATCH, CLASSES = 4, 2, 4, 27  # images per worker
 GOSSIP: dict[str, Any] = dict(strategy="gossip", between="machines", wire="int2", workers_per_node=PER_MACHINE)
 ROUNDS = (  # the time dilation, the number of blocks, and the update order and `sync_bn` that take turns in each
     (8, 3, [(order, sync_bn) for order in ("atc", "awc") for sync_bn in (None, "machine", "corrected")]),
-    (1, 3, [("atc", "all")]),  # its step takes seconds, beside which the CPU time is small
+    (1, 1, [("atc", "all")]),  # its step takes seconds, which the latency determines
 )
 
 
@@ -60,7 +60,7 @@ class SleepingResNet(SleepingModel):
 
 def time_arms(dilation: int, blocks: int, arms: list[tuple[str, str | None]]) -> list[dict[str, Any]]:
     """One worker's part. Returns a row for each block and arm."""
-    logger.remove()
+    logger.disable("rscd_nb")
     with process_group(World.from_env("cpu")) as world:
         base = TrainConfig(**GOSSIP, model="resnet50", crop=32, batch_size=BATCH * WORKERS, device="cpu")
         resnet, (images, labels), built = make_model(base, CLASSES), random_batch(base, CLASSES, BATCH), {}
