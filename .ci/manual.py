@@ -122,9 +122,8 @@ def commands() -> str:
 def type_of(field: Any) -> str:
     """A field's values, as a table has them."""
     shown = str(field.annotation if hasattr(field.annotation, "__args__") else field.annotation.__name__)
-    choices = re.match(r"typing\.Literal\[(.*)\]$", shown)
-    if choices:
-        return ", ".join(code(word) for word in re.findall(r"'([^']*)'", choices[1]))
+    if choices := re.fullmatch(r"(typing\.Optional\[)?typing\.Literal\[(.*)\]", shown):
+        return ", ".join(code(word) for word in re.findall(r"'([^']*)'", choices[2])) + " or none" * bool(choices[1])
     words = ["path" if word.endswith("Path") else word for word in shown.split(" | ")]
     return " or ".join("none" if word == "None" else word + limits(field) for word in words)
 
