@@ -139,13 +139,12 @@ class SharedStatistics:
 
     def state_dict(self) -> dict:
         self.wait()
-        return {"corrections": [(one.values, one.rates) for one in self._corrections], "bytes_sent": self.bytes_sent}
+        return {"corrections": [one.values for one in self._corrections], "bytes_sent": self.bytes_sent}
 
     def load_state_dict(self, state: dict) -> None:
         self.bytes_sent = state["bytes_sent"]
-        for correction, (values, rates) in zip(self._corrections, state["corrections"]):
+        for correction, values in zip(self._corrections, state["corrections"]):
             correction.values.copy_(values)
-            correction.rates.copy_(rates)
 
     def close(self) -> None:
         "Restore the layers and destroy the process groups. All workers must call it."

@@ -38,23 +38,19 @@ class Pool:
         return mean, variance
 
 # %% ../../nbs/algorithms/sync_batchnorm.ipynb #38b21303
-_RATE = 0.3  # of the moving averages, which start at their first value
-
-
 @dataclass
 class Correction:
     "How one machine's statistics differ from all machines'. The rows belong to m, v, p and q, the columns to channels."
 
     values: Tensor  # s, r and b
-    rates: Tensor  # for the next update
     sums: Tensor  # of the machine's m, v, p and q in this step
     counts: Tensor
 
     @classmethod
     def neutral(cls, channels: int, device: torch.device) -> "Correction":
-        values, rates, sums, counts = (torch.zeros(4, channels, device=device) for _ in range(4))
+        values, sums, counts = (torch.zeros(4, channels, device=device) for _ in range(3))
         values[1].fill_(1)
-        return cls(values, rates.fill_(1), sums, counts)
+        return cls(values, sums, counts)
 
     def __getitem__(self, index: Any) -> "Correction":
         return Correction(*(tensor[index] for tensor in vars(self).values()))
@@ -75,9 +71,7 @@ class Correction:
         variance = torch.maximum(average[1] - average[0].square(), share * own[1])  # rounding could undercut this bound
         new = own - average
         new[0], new[1] = new[0] * variance.rsqrt(), own[1] / variance
-        is_valid = new.isfinite() & variance.isfinite()
-        self.values.lerp_(new.where(is_valid, self.values), self.rates)
-        self.rates.masked_fill_(is_valid, _RATE)
+        self.values.copy_(new.where(new.isfinite() & variance.isfinite(), self.values))
         self.sums.zero_()
         self.counts.zero_()
 
