@@ -154,7 +154,7 @@ def test_bytes():
 def test_mixed_precision():
     exact, half = results()["corrected gossip"][0], results()["fp16"][0]
     assert_close(results()["bf16"][0]["weights"], exact["weights"], atol=0.03, rtol=0)
-    sizes = [one["sync_bn"]["corrections"][0][0].norm(dim=1) for one in (half, exact)]
+    sizes = [one["sync_bn"]["corrections"][0].norm(dim=1) for one in (half, exact)]
     assert_close(*sizes, rtol=0.5, atol=0)  # neither the overflow nor the loss scale is in the correction
 
 
