@@ -181,7 +181,7 @@ def _details(rule: dict) -> list[str]:
         + [optimizer] * optimizer.startswith("accum")
         + ["adjusted logits"] * (rule.get("logit_adjustment", 0) > 0)
         + ["FixBN"] * (rule.get("fix_bn") is not None)
-        + {"machine": ["SyncBN per machine"], "corrected": ["corrected SyncBN"], "all": ["SyncBN"]}.get(rule.get("sync_bn"), [])
+        + {"machine": ["SyncBN per machine"], "corrected": ["SyncBN with correction"], "all": ["SyncBN"]}.get(rule.get("sync_bn"), [])
         + ["weighted by shard"] * bool(rule.get("weight_by_shard"))
         + ["group norm"] * (rule.get("norm") == "group")
         + [rule.get("code")] * bool(rule.get("code"))
@@ -222,6 +222,8 @@ _SETTINGS = {  # in a key -> for a reader
     "adjusted logits": "logit adjustment",
     "group norm": "GroupNorm",
     "FixBN": "FixBN",
+    "SyncBN with correction": "corrected SyncBN",
+    "(SyncBN per machine|weighted by shard)": r"\1",
     "(edit_[0-9a-f]{6})": r"\1",
 }
 
