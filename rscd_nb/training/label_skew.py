@@ -159,3 +159,16 @@ def suggest_sync_bn(model: nn.Module, cfg: TrainConfig, counts: np.ndarray) -> N
     is_local = any(not isinstance(layer, nn.SyncBatchNorm) for layer in batch_norms(model))
     if distance >= 0.5 and is_local and not (cfg.sync_bn or cfg.fix_bn):
         logger.info("labels are strongly skewed, and BatchNorm uses each worker's own statistics; see train.sync_bn")
+
+# %% ../../nbs/training/label_skew.ipynb #01437738
+def suggest_more_rounds(parallel: Parallel) -> None:
+    "Warn if a step of gossip with corrected statistics does not average all machines."
+    cfg = parallel.cfg
+    if (cfg.sync_bn, cfg.strategy, cfg.between, cfg.topology) != ("corrected", "gossip", "machines", "one-peer-exp"):
+        return
+    machines = len(parallel.virtual if isinstance(parallel, Simulated) else parallel.machines)
+    if (rounds := (machines - 1).bit_length()) > (cfg.rounds_per_step if cfg.order == "atc" else 0):
+        logger.warning(
+            f"train.sync_bn corrected loses accuracy unless every step averages all {machines} machines; "
+            f"set train.order=atc and train.rounds_per_step={rounds}"
+        )

@@ -28,7 +28,7 @@ from ..released import moved_method
 from .batch_split import images_of_workers, of_machines
 from .checkpoint import drop_checkpoints, save_model
 from .divergence import record_divergence
-from .label_skew import suggest_sync_bn, weight_workers
+from .label_skew import suggest_more_rounds, suggest_sync_bn, weight_workers
 from .loaders import Loaders, gather_bad_images, local_shards, make_loaders
 from .metrics import is_data_bound, storable
 from .outliers import gather_outliers
@@ -76,6 +76,7 @@ def _attach_data(run: Run, parallel: Parallel, state: TrainState) -> Loaders:
     if run.plan.split != "IID":
         counts = [np.bincount(data.train.labels[shard], minlength=len(data.classes)) for shard in run.plan.shards]
         suggest_sync_bn(parallel.model, run.cfg.train, np.array(counts))
+        suggest_more_rounds(parallel)
     loaders = make_loaders(run.cfg, run.plan, run.world, state.batch_sizes, state.upright)
     for loader, bad in zip(loaders, state.bad):
         loader.bad.update(bad)
