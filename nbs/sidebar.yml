@@ -352,6 +352,7 @@ website:
           - reporting/skew_baselines.ipynb
           - reporting/skew_causes.ipynb
           - reporting/skew_recipe.ipynb
+          - reporting/skew_statistics.ipynb
           - analysis/runs_method.ipynb
           - analysis/runs_results.ipynb
       - section: Interfaces and integrations

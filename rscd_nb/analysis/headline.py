@@ -48,7 +48,8 @@ def _row(run: Run) -> dict:
 
 def _resnet_runs(runs: list[Run]) -> list[Run]:
     runs = [run for run in runs if run.setting.data == "pavements_grouped" and "resnet50" in run.setting.model]
-    return [run for run in runs if not run.record["arm"].endswith(("recipe", "control"))]  # these have their own table
+    runs = [run for run in runs if not run.record["arm"].endswith(("recipe", "control"))]  # these have their own tables
+    return [run for run in runs if not run.rule["sync_bn"]]
 
 
 def _compared_runs(runs: list[Run], optimizer: str) -> list[Run]:
