@@ -19,12 +19,12 @@ from rscd_nb.methods import colour_of_label
 # %% ../../nbs/reporting/skew_statistics.ipynb #b46c645a
 IID, DIRICHLET, DISJOINT = SPLITS = "IID", "Dirichlet(0.1)", "disjoint classes"
 CONTROL, GOSSIP = "sync_control", "sync_gossip"  # arms
-_STATISTICS = {None: "each worker's", "machine": "each machine's", "corrected": "corrected"}
+_STATISTICS = {None: "each worker's", "fix_bn": "FixBN", "machine": "each machine's", "corrected": "corrected"}
 
 
 def _row(run: Run) -> dict:
     record, rule = run.record, run.rule
-    statistics = "FixBN" if rule["fix_bn"] else _STATISTICS[rule["sync_bn"]]
+    statistics = _STATISTICS["fix_bn" if rule["fix_bn"] else rule["sync_bn"]]
     split = DISJOINT if "disjoint_classes" in run.setting.split else run.setting.split
     row = {"arm": record["arm"], "method": method_name(rule), "statistics": statistics, "split": split}
     return row | {"seed": run.seed, "top1": run.top1, "bytes": record["bytes_sent"] / record["steps"]}
@@ -73,7 +73,7 @@ def skew_table(
     "Top-1 accuracy by statistics, method and split, without the ablations."
     groups = scores[~scores["arm"].isin(ABLATIONS)].groupby(["statistics", "method", "split"])["top1"]
     cells = groups.agg(lambda top1: f"{with_margin(*interval(top1), digits=1)} %").unstack("split")
-    order = pd.MultiIndex.from_product([["each worker's", "FixBN", "corrected"], LABELS])
+    order = pd.MultiIndex.from_product([[*_STATISTICS.values()], LABELS])
     table = cells.reindex(index=order, columns=[*SPLITS]).dropna(how="all").astype(object).fillna("-")
     return table.rename_axis(["BatchNorm statistics", "method"]).reset_index()
 
@@ -84,7 +84,7 @@ _ROWS = {"sync_allreduce": ALLREDUCE, "sync_hierarchical": HIERARCHICAL, GOSSIP:
 def draw_ablation(
     scores: pd.DataFrame,  # by `skew_scores`
 ) -> Figure:
-    "Accuracy with disjoint classes: the seeds, and their mean with its interval. Hollow markers lack one part."
+    "Accuracy with disjoint classes: the seeds, and their mean with its interval. Hollow markers are ablations."
     fig, ax = plt.subplots(figsize=(8.4, 3.3), layout="constrained")
     control = scores[scores["arm"] == CONTROL]["top1"].mean()
     ax.axvline(control, color=colour_of_label(ALLREDUCE), ls="--", lw=1, label=f"{ALLREDUCE} on IID data")
