@@ -2,7 +2,7 @@
 
     python config/study/sync_bn_steps.py   (six minutes on an idle machine)
 
-Two machines of two workers gossip in two bits. The model is the stand-in of `rscd bench network --sleep`, with
+Two machines of two workers gossip in four bits. The model is the stand-in of `rscd bench network --sleep`, with
 ResNet-50's 53 BatchNorm layers. Their channels are scaled down like the weights and the bandwidth, so that every
 message takes its real time. Sleep, bandwidth and latency are slowed down alike, to keep the workers from waiting for
 each other's CPU time; the measured time is divided by that factor."""
@@ -33,7 +33,7 @@ from rscd_nb.models.resnet50 import make_model
 TABLE = Path("runs/sync_bn_steps.csv")
 MBIT, LATENCY, SLEEP, SCALE = 1000, 0.010, 0.060, 64
 WORKERS, PER_MACHINE, BATCH, CLASSES = 4, 2, 4, 27  # images per worker
-GOSSIP: dict[str, Any] = dict(strategy="gossip", between="machines", wire="int2", workers_per_node=PER_MACHINE)
+GOSSIP: dict[str, Any] = dict(strategy="gossip", between="machines", wire="int4", workers_per_node=PER_MACHINE)
 ROUNDS = (  # the time dilation, the number of blocks, and the update order and `sync_bn` that take turns in each
     (8, 3, [(order, sync_bn) for order in ("atc", "awc") for sync_bn in (None, "machine", "corrected")]),
     (1, 1, [("atc", "all")]),  # its step takes seconds, which the latency determines
