@@ -7,6 +7,7 @@ __all__ = []
 
 # %% ../../nbs/training/label_skew.ipynb #b10b0575
 from collections.abc import Sequence
+from functools import partial
 
 import numpy as np
 import torch
@@ -26,6 +27,7 @@ from ..core import UserError, is_own
 from ..distributed.comm.process_group import pick_device, workers_may_change
 from ..distributed.comm.transport import count_machines, equal_machines
 from ..distributed.replica.batch_sizes import Shares
+from ..distributed.replica.bucket import GossipBucket
 from ..distributed.topology import Topology
 from ..models.loss import Criterion
 from ..models.model import empty_batch
@@ -108,6 +110,16 @@ def check_fixed_layers(model: nn.Module, cfg: TrainConfig) -> None:
         )
 
 # %% ../../nbs/training/label_skew.ipynb #d4cf6d42
+def _mixing_weight(
+    replica: Gossip, bucket: GossipBucket, totals: tuple[int, ...], group: tuple[int, ...], me: int
+) -> float:
+    "`Shares.mixing_weight` for the bucket's pending round."
+    pending, images = bucket.rounds - 1, np.array(totals, dtype=float)
+    for earlier in range(pending - pending % int(replica.cfg.rounds_per_step), pending):
+        images = replica.topology.mixing_matrix(earlier) @ images
+    return Shares(tuple(images.tolist())).mixing_weight(group, me)
+
+
 def _weight_mixing(replicas: Sequence[Gossip], totals: tuple[int, ...], machines: Sequence[int]) -> None:
     "Weight machines with these numbers of images and of workers."
     for replica in replicas:
@@ -115,7 +127,7 @@ def _weight_mixing(replicas: Sequence[Gossip], totals: tuple[int, ...], machines
         machine = replica.engine.workers.model_rank
         replica.weight_in_mean = totals[machine] / sum(totals) * sum(machines) / machines[machine]
         for bucket in replica.buckets:
-            bucket.mixing_weight = Shares(totals).mixing_weight
+            bucket.mixing_weight = partial(_mixing_weight, replica, bucket, totals)
 
 
 class _ScaledLoss(nn.Module):
