@@ -164,7 +164,7 @@ class _Gradients(FlatBucket):
         self.missing: set[int] = set()  # indices of parameters whose gradient is not ready yet
         self.older: set[int] = set()  # indices of those that had a gradient before the backward pass
         self.flat: Tensor | None = None  # the message, and then the sum
-        self.work: dist.Work | None = None
+        self._pending: tuple[dist.Work, list[Tensor], Tensor] | None = None  # the All-Reduce, and views of `flat`
 
     def begin(self) -> None:
         "Expect new gradients."
@@ -193,14 +193,13 @@ class _Gradients(FlatBucket):
         copy_each([mean for mean, _ in present], [g.to_dense() if g.is_sparse else g for _, g in present])
         flat[: self._end].div_(workers / weight)
         _set_flags(there, self.params)
-        self.work = dist.all_reduce(flat, group=group, async_op=True)
+        self._pending = dist.all_reduce(flat, group=group, async_op=True), means, there
 
     def receive(self) -> None:
         "Wait for the mean, and set each gradient that at least one worker had."
-        assert self.work is not None and self.flat is not None
-        self.work.wait()
-        self.work = None
-        means, there = self._split(self.flat)
+        assert self._pending is not None
+        (work, means, there), self._pending = self._pending, None
+        work.wait()
         targets, sources = [], []
         for place, (p, mean, share) in enumerate(zip(self.params, means, _somebody_has(there, self.params))):
             if share and p.grad is not None and p.grad.is_sparse:
@@ -285,6 +284,8 @@ class _Compressed:
 
 def _has_layout_of(gradient: Tensor, p: Tensor) -> bool:
     "Whether a gradient is dense in memory, with the order that `empty_like(p)` has."
+    if gradient.stride() == p.stride():  # one of the two is always dense
+        return True
     strides = torch.empty_like(p, device="meta").stride() if not p.is_contiguous() else p.stride()
     return all(size == 1 or a == b for size, a, b in zip(p.shape, gradient.stride(), strides))
 
@@ -357,7 +358,6 @@ class GradientMean:
         if running_pass() == -1:  # no recomputation in the middle of a backward pass
             self._next = None
 
-    @torch.no_grad()
     def _ready(self, k: int, place: int) -> None:
         "Note a gradient, and send the buckets that are complete."
         if not self.is_on:
@@ -380,6 +380,7 @@ class GradientMean:
             self._next += 1
         self.buckets[k].missing.discard(place)
 
+    @torch.no_grad()
     def _send(self, k: int) -> None:
         if k == 0 and self._compressed:
             self._compressed.begin()
