@@ -7,7 +7,8 @@ __all__ = []
 
 # %% ../../nbs/training/label_skew.ipynb #b10b0575
 from collections.abc import Sequence
-from functools import partial
+from functools import partial, reduce
+from weakref import proxy
 
 import numpy as np
 import torch
@@ -114,9 +115,13 @@ def _mixing_weight(
     replica: Gossip, bucket: GossipBucket, totals: tuple[int, ...], group: tuple[int, ...], me: int
 ) -> float:
     "`Shares.mixing_weight` for the bucket's pending round."
-    pending, images = bucket.rounds - 1, np.array(totals, dtype=float)
-    for earlier in range(pending - pending % int(replica.cfg.rounds_per_step), pending):
-        images = replica.topology.mixing_matrix(earlier) @ images
+    rounds, images = int(replica.cfg.rounds_per_step), np.array(totals, dtype=float)
+    step, earlier = divmod(bucket.rounds - 1, rounds)
+    if earlier:
+        matrices = [replica.topology.mixing_matrix(step * rounds + k) for k in range(rounds)]
+        product = reduce(np.matmul, matrices)
+        if np.array_equal(product @ product.T, product):  # an orthogonal projection, which averages whole groups
+            images = reduce(np.matmul, matrices[:earlier], images)
     return Shares(tuple(images.tolist())).mixing_weight(group, me)
 
 
@@ -127,7 +132,7 @@ def _weight_mixing(replicas: Sequence[Gossip], totals: tuple[int, ...], machines
         machine = replica.engine.workers.model_rank
         replica.weight_in_mean = totals[machine] / sum(totals) * sum(machines) / machines[machine]
         for bucket in replica.buckets:
-            bucket.mixing_weight = partial(_mixing_weight, replica, bucket, totals)
+            bucket.mixing_weight = partial(_mixing_weight, proxy(replica), proxy(bucket), totals)
 
 
 class _ScaledLoss(nn.Module):
