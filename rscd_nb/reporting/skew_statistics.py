@@ -8,6 +8,7 @@ __all__ = []
 # %% ../../nbs/reporting/skew_statistics.ipynb #e84745c9
 import matplotlib.pyplot as plt
 import pandas as pd
+from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from rscd_nb.analysis.number_format import with_margin
@@ -19,7 +20,13 @@ from rscd_nb.methods import colour_of_label
 # %% ../../nbs/reporting/skew_statistics.ipynb #b46c645a
 IID, DIRICHLET, DISJOINT = SPLITS = "IID", "Dirichlet(0.1)", "disjoint classes"
 CONTROL, GOSSIP = "sync_control", "sync_gossip"  # arms
-_STATISTICS = {None: "each worker's", "fix_bn": "FixBN", "machine": "each machine's", "corrected": "corrected"}
+_STATISTICS = {
+    None: "each worker's",
+    "fix_bn": "FixBN",
+    "machine": "each machine's",
+    "corrected": "corrected",
+    "all": "all workers'",
+}
 
 
 def _row(run: Run) -> dict:
@@ -58,44 +65,61 @@ def share_of_bytes(
     return sent[GOSSIP] / sent[CONTROL]
 
 # %% ../../nbs/reporting/skew_statistics.ipynb #482f28c1
-ABLATIONS = {  # label by arm
-    "sync_uncorrected": "without the correction",
-    "sync_local_moment": "with a local second moment",
-    "sync_two_bits": "with two bits",
-    "sync_one_round": "with one round",
-    "sync_awc": "with one overlapped round (awc)",
-}
-
-
 def skew_table(
     scores: pd.DataFrame,  # by `skew_scores`
 ) -> pd.DataFrame:  # ready to print
-    "Top-1 accuracy by statistics, method and split, without the ablations."
-    groups = scores[~scores["arm"].isin(ABLATIONS)].groupby(["statistics", "method", "split"])["top1"]
+    "Top-1 accuracy by statistics, method and split."
+    groups = scores.groupby(["statistics", "method", "split"])["top1"]
     cells = groups.agg(lambda top1: f"{with_margin(*interval(top1), digits=1)} %").unstack("split")
     order = pd.MultiIndex.from_product([[*_STATISTICS.values()], LABELS])
     table = cells.reindex(index=order, columns=[*SPLITS]).dropna(how="all").astype(object).fillna("-")
     return table.rename_axis(["BatchNorm statistics", "method"]).reset_index()
 
 # %% ../../nbs/reporting/skew_statistics.ipynb #46f8b469
-_ROWS = {"sync_allreduce": ALLREDUCE, "sync_hierarchical": HIERARCHICAL, GOSSIP: MACHINES} | ABLATIONS
+ABLATIONS = {  # of gossip with disjoint classes: label by arm
+    "sync_uncorrected": "without the correction",
+    "sync_local_moment": "with a local second moment",
+    "sync_two_bits": "with two bits",
+    "sync_one_round": "with one round",
+    "sync_awc": "with one overlapped round (awc)",
+}
+_METHODS = {"sync_allreduce": ALLREDUCE, "sync_hierarchical": HIERARCHICAL, GOSSIP: MACHINES}
+_VARIANTS = ABLATIONS | {
+    "sync_all": "with all workers' statistics",
+    "sync_single_workers": "with each worker corrected alone",
+    "sync_unweighted": "without weighting by shard",
+}
+_ROWS = {
+    DISJOINT: ["sync_allreduce", "sync_all", "sync_hierarchical", GOSSIP, *ABLATIONS],
+    DIRICHLET: ["sync_allreduce", "sync_single_workers", GOSSIP, "sync_unweighted"],
+}
+
+
+def _draw_arms(ax: Axes, scores: pd.DataFrame, arms: list[str]) -> None:
+    for row, arm in enumerate(arms):
+        runs = scores[scores["arm"] == arm]
+        (mean, margin), color = interval(runs["top1"]), colour_of_label(runs["method"].iloc[0])
+        ax.plot(runs["top1"], [row + 0.25] * len(runs), "|", color="0.55")
+        ax.errorbar(mean, row, xerr=margin, fmt="o", color=color, mfc=color if arm in _METHODS else "white", lw=1.2)
+    ax.set_yticks(range(len(arms)), [(_METHODS | _VARIANTS)[arm] for arm in arms])
+    for label, arm in zip(ax.get_yticklabels(), arms):
+        label.set_fontweight("bold" if arm in _METHODS else "normal")
+    ax.set_ylim(len(arms) - 0.5, -0.5)
+    ax.grid(axis="x", alpha=0.3)
+    ax.tick_params("y", length=0)
 
 
 def draw_ablation(
     scores: pd.DataFrame,  # by `skew_scores`
 ) -> Figure:
-    "Accuracy with disjoint classes: the seeds, and their mean with its interval. Hollow markers are ablations."
-    fig, ax = plt.subplots(figsize=(8.4, 3.3), layout="constrained")
+    "Accuracy by split: the seeds, and their mean with its interval. Hollow markers are variants."
+    heights = [*map(len, _ROWS.values())]
+    fig, axes = plt.subplots(len(_ROWS), figsize=(8.4, 4.9), sharex=True, height_ratios=heights, layout="constrained")
     control = scores[scores["arm"] == CONTROL]["top1"].mean()
-    ax.axvline(control, color=colour_of_label(ALLREDUCE), ls="--", lw=1, label=f"{ALLREDUCE} on IID data")
-    for row, (arm, label) in enumerate(_ROWS.items()):
-        top1 = scores[(scores["arm"] == arm) & (scores["split"] == DISJOINT)]["top1"]
-        (mean, margin), color = interval(top1), colour_of_label(MACHINES if arm in ABLATIONS else label)
-        ax.plot(top1, [row + 0.25] * len(top1), "|", color="0.55")
-        ax.errorbar(mean, row, xerr=margin, fmt="o", color=color, mfc="white" if arm in ABLATIONS else color, lw=1.2)
-    ax.set_yticks(range(len(_ROWS)), [*_ROWS.values()])
-    ax.set(xlabel="final top-1 accuracy (%)", ylim=(len(_ROWS) - 0.5, -0.5))
-    ax.grid(axis="x", alpha=0.3)
-    ax.tick_params("y", length=0)
-    ax.legend(loc="upper left")
+    for ax, (split, arms) in zip(axes, _ROWS.items()):
+        ax.axvline(control, color=colour_of_label(ALLREDUCE), ls="--", lw=1, label=f"{ALLREDUCE} on IID data")
+        _draw_arms(ax, scores[scores["split"] == split], arms)
+        ax.set_title(split, loc="left", fontsize="medium")
+    axes[0].legend(loc="upper left")
+    axes[-1].set_xlabel("final top-1 accuracy (%)")
     return fig
