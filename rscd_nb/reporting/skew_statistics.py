@@ -70,7 +70,7 @@ def skew_table(
 ) -> pd.DataFrame:  # ready to print
     "Top-1 accuracy by statistics, method and split."
     groups = scores.groupby(["statistics", "method", "split"])["top1"]
-    cells = groups.agg(lambda top1: f"{with_margin(*interval(top1), digits=1)} %").unstack("split")
+    cells = pd.DataFrame(groups.agg(lambda top1: f"{with_margin(*interval(top1), digits=1)} %").unstack("split"))
     order = pd.MultiIndex.from_product([[*_STATISTICS.values()], LABELS])
     table = cells.reindex(index=order, columns=[*SPLITS]).dropna(how="all").astype(object).fillna("-")
     return table.rename_axis(["BatchNorm statistics", "method"]).reset_index()

@@ -8,6 +8,7 @@ __all__ = []
 # %% ../../nbs/training/label_skew.ipynb #b10b0575
 from collections.abc import Sequence
 from functools import partial, reduce
+from typing import cast
 from weakref import proxy
 
 import numpy as np
@@ -132,7 +133,7 @@ def _weight_mixing(replicas: Sequence[Gossip], totals: tuple[int, ...], machines
         machine = replica.engine.workers.model_rank
         replica.weight_in_mean = totals[machine] / sum(totals) * sum(machines) / machines[machine]
         for bucket in replica.buckets:
-            bucket.mixing_weight = partial(_mixing_weight, proxy(replica), proxy(bucket), totals)
+            bucket.mixing_weight = partial(_mixing_weight, cast(Gossip, proxy(replica)), proxy(bucket), totals)
 
 
 class _ScaledLoss(nn.Module):
