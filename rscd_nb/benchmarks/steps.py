@@ -26,6 +26,7 @@ from ..algorithms.strategy import Parallel
 from .sleeping import SleepingModel
 from ..config import TrainConfig
 from ..core import UserError, cores
+from ..distributed.comm.collectives import GradientMean
 from ..distributed.comm.devices import is_gpu, record_event
 from ..distributed.comm.hierarchical import segment_size
 from ..distributed.comm.process_group import World, keep_group
@@ -49,6 +50,10 @@ def random_batch(
     images = torch.randn(size, 3, cfg.crop, cfg.crop, generator=generator)
     labels = torch.randint(classes, (size,), generator=generator)
     return images.to(memory_format=torch.channels_last), labels
+
+
+def _scale_of(model: nn.Module) -> int:
+    return model.scale if isinstance(model, SleepingModel) else 1
 
 
 class InScript(Alone):
@@ -95,8 +100,10 @@ class Inside(Alone):
         super().__init__(model, cfg, steps_per_epoch, world)
         each = world.local_size
         machines = [dist.new_group(list(range(first, first + each))) for first in range(0, world.size, each)]
+        group, scale = machines[world.rank // each], _scale_of(self.model)
+        bucket_mb = BUCKET_MB / scale if scale > 1 else None
         self._forward = DistributedDataParallel(
-            self.model, process_group=machines[world.rank // each], gradient_as_bucket_view=True
+            self.model, process_group=group, bucket_cap_mb=bucket_mb, gradient_as_bucket_view=True
         )
 
 
@@ -106,7 +113,7 @@ class ByMachines(Alone):
     def __init__(self, model: nn.Module, cfg: TrainConfig, steps_per_epoch: int, world: World) -> None:
         super().__init__(model, cfg, steps_per_epoch, world)
         wire = cfg.wire if "wire" in cfg.model_fields_set else "bf16"
-        scale, segment = self.model.scale if isinstance(self.model, SleepingModel) else 1, None
+        scale, segment = _scale_of(self.model), None
         if scale > 1:  # as many segments as on GPUs
             weights = scale * sum(p.numel() for p in self.parameters)
             segment = segment_size(weights, world.size // world.local_size, is_nccl=True) // scale
@@ -149,6 +156,7 @@ def set_up(
     has_ddp_buckets = cfg.strategy in ("allreduce", "decent-dp") and cfg.wire in ("fp32", "bf16")
     if scale > 1 and (cfg.bucket_mb or has_ddp_buckets):
         cfg = cfg.model_copy(update={"bucket_mb": (cfg.bucket_mb or BUCKET_MB) / scale})
+    GradientMean.default_bucket_mb = BUCKET_MB / scale  # within a machine, for gossip and DiLoCo
     parallel = make(SleepingModel(model, images, sleep, scale, cfg.wire) if sleep else model, cfg, 1000, world)
     return parallel, images.to(world.device), labels.to(world.device)
 

@@ -134,7 +134,6 @@ class ConsensusSample:
         return ((square - mean[0].square().sum()).clamp(min=0).sqrt() / mean[0].norm()).item()
 
 # %% ../../../nbs/distributed/comm/collectives.ipynb #0a7df7b6
-_BUCKET_MB = 25  # as in DDP
 _COMPRESSED_MB = 1  # small, so that a slow link starts sending early
 
 
@@ -307,16 +306,19 @@ class _CompressedBucket:
 class GradientMean:
     "Averages gradients over a process group during each backward pass, optionally with compression."
 
+    default_bucket_mb = 25.0  # as in DDP; a benchmark that scales the model down scales this too
+
     def __init__(
         self,
         params: Iterable[Tensor],  # in the order of the forward pass
         group: dist.ProcessGroup,
         compression: str = "fp32",  # between machines: fp32, bf16, int8 or int4
         machine: Machine | None = None,  # requires that `group` has all ranks; None: each rank is a machine
-        bucket_mb: float = _BUCKET_MB,
+        bucket_mb: float | None = None,
     ) -> None:
         self.params = [p for p in params if p.requires_grad]
-        self.group, self.compression, self._machine, self._bucket_mb = group, compression, machine, bucket_mb
+        self.group, self.compression, self._machine = group, compression, machine
+        self._bucket_mb = self.default_bucket_mb if bucket_mb is None else bucket_mb
         self.is_on = True  # False: gradients accumulate locally
         self.weight = 1.0  # of this worker's gradients; the mean of all workers' weights is 1
         self.overlaps = True  # False: nothing is sent before the backward pass has ended
