@@ -121,7 +121,7 @@ def likely_step(
     if method.get("sync_every") == "auto":
         return alone
     bits = {"fp32": 32, "bf16": 16, "int8": 8, "int4": 4}.get(method.get("wire", "fp32"), 2)
-    messages = {"none": 0.0, "allreduce": 2 * (workers - 1) / workers}.get(method["strategy"], 1.0)
+    messages = {"none": 0.0, "inside": 0.0, "allreduce": 2 * (workers - 1) / workers}.get(method["strategy"], 1.0)
     exchange = messages * size * bits / 32 * 8e-6 / (mbit or 10_000) + 4 * latency * (messages > 0)
     return alone + exchange / method.get("sync_every", 1)
 
