@@ -19,7 +19,9 @@ from rscd_nb.analysis.factors import OPTIMIZERS
 from rscd_nb.analysis.number_format import brief, points, with_margin
 from rscd_nb.analysis.road_surfaces import (
     ALLREDUCE,
+    BF16,
     DECENT,
+    HIERARCHICAL,
     LABELS,
     ONE,
     POWERSGD,
@@ -34,13 +36,20 @@ from rscd_nb.analysis.statistics import interval
 from rscd_nb.methods import colour_of_label
 
 # %% ../../nbs/analysis/headline.ipynb #5f7e5a3f
-def _is_on_one_machine(run: Run) -> bool:
-    return run.setting.workers == run.record["workers_per_node"]
+_HOOKS = {"bf16": BF16, "lowrank": POWERSGD}  # DDP's compression hooks, by `wire`
+_ROWS = (ALLREDUCE, *_HOOKS.values(), *(label for label in LABELS if label != ALLREDUCE))
+
+
+def _label(run: Run) -> str | None:
+    if run.setting.workers == run.record["workers_per_node"]:
+        return ONE
+    has_hook = run.rule["strategy"] == "allreduce" and run.rule["between"] == "workers" and run.rule["wire"] in _HOOKS
+    return _HOOKS[run.rule["wire"]] if has_hook else method_label(run)
 
 
 def _row(run: Run) -> dict:
     (alpha, remedies), final = condition_of(run), run.record["final"]
-    row = {"label": ONE if _is_on_one_machine(run) else method_label(run), "alpha": alpha, "remedies": remedies}
+    row = {"label": _label(run), "alpha": alpha, "remedies": remedies}
     row |= {"seed": run.seed, "lr": run.record["config"]["train"]["lr"], "steps": run.record["steps"]}
     row["optimizer"] = OPTIMIZERS[run.rule["optimizer"]]
     return row | {key: final[key] for key in ("top1", "top5", "val_loss")}
@@ -92,7 +101,7 @@ def rate_search(
         if (key, lr) in trials:
             rates = {"half": lr / 2, "once": lr, "twice": 2 * lr}
             rows[key[:2]] = {"lr": lr} | {name: trials.get((key, rate)) for name, rate in rates.items()}
-    return pd.DataFrame({key: rows[key] for key in sorted(rows, key=lambda key: LABELS.index(key[1]))}, dtype=float).T
+    return pd.DataFrame({key: rows[key] for key in sorted(rows, key=lambda key: _ROWS.index(key[1]))}, dtype=float).T
 
 # %% ../../nbs/analysis/headline.ipynb #b89050fc
 def chosen_intervals(
@@ -105,16 +114,37 @@ def chosen_intervals(
     return range(min(intervals), max(intervals) + 1)
 
 
+def resnet_steps(
+    benches: dict[str, dict],  # by `load_benches`
+) -> pd.DataFrame:  # as `steps_by_block`
+    "Seconds per step of ResNet-50, from all of its benchmarks."
+    return steps_by_block(*(bench for name, bench in benches.items() if name.startswith("network-resnet50")))
+
+
 def training_times(
     runs: list[Run],  # of any settings
     benches: dict[str, dict],  # by `load_benches`
 ) -> pd.DataFrame:  # a row per bandwidth in Mbit/s and block, a column per label
     "Seconds of the whole training with IID data."
-    slow, fast = benches["network-resnet50"], benches["network-resnet50-fast"]
-    scores, step = resnet_scores(runs), steps_by_block(slow, fast).rename(columns={"compute only": ONE})
+    scores, step = resnet_scores(runs), resnet_steps(benches).rename(columns={"compute only": ONE})
     steps = scores[scores["alpha"] == math.inf].groupby("label")["steps"].first()
-    steps[POWERSGD] = steps[ALLREDUCE]
-    return (step * steps)[[label for label in dict.fromkeys((ALLREDUCE, POWERSGD, *LABELS)) if label in steps]]
+    return (step * steps)[[label for label in _ROWS if label in steps]]
+
+# %% ../../nbs/analysis/headline.ipynb #d10f938b
+def best_allreduce(
+    steps: pd.DataFrame,  # by `resnet_steps`
+) -> pd.Series:  # by bandwidth in Mbit/s
+    "The label of the fastest All-Reduce on each link."
+    return steps[[ALLREDUCE, BF16, POWERSGD, HIERARCHICAL]].groupby("mbit").mean().idxmin(axis=1)
+
+# %% ../../nbs/analysis/headline.ipynb #3db68acc
+def amortized_steps(
+    steps: pd.DataFrame,  # by `resnet_steps`
+    factor: float,  # by which exchanges become less frequent
+) -> pd.DataFrame:  # a row per bandwidth in Mbit/s, a column per label
+    "Calculated seconds per batch, if a method's time beyond computing shrinks by a factor."
+    mean = steps.groupby("mbit").mean()
+    return (mean.sub(mean["compute only"], axis=0) / factor).add(mean["compute only"], axis=0)
 
 # %% ../../nbs/analysis/headline.ipynb #0e20e63d
 def original_figures(
@@ -135,7 +165,7 @@ def accuracy_table(
     scores: pd.DataFrame,  # by `resnet_scores`
 ) -> pd.DataFrame:  # ready to print
     "Each method's accuracy and its paired difference from All-Reduce, without and with label skew."
-    rows = {label: {"method": label} for label in LABELS if label in {*scores["label"]}}
+    rows = {label: {"method": label} for label in _ROWS if label in {*scores["label"]}}
     for split, alpha in {"IID": math.inf, "skew": scores["alpha"].min()}.items():
         for label, runs in scores[scores["alpha"] == alpha].groupby("label"):
             row = rows[str(label)]
@@ -148,8 +178,8 @@ def headline_table(
     scores: pd.DataFrame,  # by `resnet_scores`
     times: pd.DataFrame,  # by `training_times`
 ) -> pd.DataFrame:  # ready to print
-    "Each method's mean accuracy with its interval, and its mean time on each link to two digits."
-    table = accuracy_table(scores).set_index("method")[["top-1, IID", "top-1, skew"]].reindex([*times])
+    "Each method's mean IID accuracy with its interval, and its mean time on each link to two digits."
+    table = accuracy_table(scores).set_index("method")[["top-1, IID"]].reindex([*times])
     for mbit, seconds in times.groupby("mbit").mean()[::-1].iterrows():
         table[f"time, {link_name(float(str(mbit)))}"] = seconds.dropna().map(lambda s: f"{float(brief(s)):,g} s")
     return table.fillna("-").reset_index()
@@ -193,7 +223,7 @@ def draw_headline(
     times: pd.DataFrame,  # by `training_times`
 ) -> Figure:
     "A row per method, with its final accuracy on IID data and its training time."
-    fig, (left, right) = plt.subplots(1, 2, figsize=(8.4, 3.3), sharey=True, width_ratios=(2, 3), layout="constrained")
+    fig, (left, right) = plt.subplots(1, 2, figsize=(8.4, 3.6), sharey=True, width_ratios=(2, 3), layout="constrained")
     _draw_accuracy(left, scores, [*times])
     _draw_times(right, times)
     left.set_yticks(range(times.shape[1]), [*times])

@@ -20,15 +20,18 @@ from ..methods import METHODS
 ALLREDUCE, HIERARCHICAL = METHODS["ddp"].label, METHODS["ddp-machines"].label
 DECENT, DILOCO, ONE = METHODS["decent-dp"].label, METHODS["diloco"].label, "one machine"
 POWERSGD, BF16 = METHODS["powersgd"].label, f"{ALLREDUCE}, bf16"
+INSIDE = "All-Reduce within machines only"
 LABELS = (ALLREDUCE, HIERARCHICAL, DECENT, MACHINES, WORKERS, DILOCO, STREAM, ONE)
 TIMED = {  # label by method of `rscd bench network`
     "compute only": "compute only",
+    "DDP inside machines": INSIDE,
     "DDP": ALLREDUCE,
+    "DDP bf16": BF16,
+    "DDP PowerSGD 8": POWERSGD,
     "DDP by machines int4": HIERARCHICAL,
     "decent-dp alternating-exp-ring": DECENT,
     "decent-dp alternating-exp-ring AdamW": DECENT,
     "GossipDataParallel int2 between machines": MACHINES,
-    "DDP PowerSGD 8": POWERSGD,
     "DiLoCo int4 16 between machines": DILOCO,
     "Gossip auto between machines": STREAM,
 }
@@ -145,7 +148,7 @@ def link_name(mbit: float) -> str:
 
 
 def steps_by_block(
-    *benches: dict,  # records of `rscd bench network`, each with its own bandwidths
+    *benches: dict,  # records of `rscd bench network`
 ) -> pd.DataFrame:  # a row per bandwidth in Mbit/s and block, a column per label; NaN where a method was not timed
     "Seconds per step. Within a block the methods take turns, so their times are paired."
     rows = pd.DataFrame(row | {"method": TIMED[row["method"]]} for bench in benches for row in bench["rows"])
@@ -163,9 +166,8 @@ def measured_steps(
 def forecast_steps(
     bench: dict,  # a record of `rscd bench network`
     gbit: float,  # bandwidth between the nodes, in Gbit/s
-) -> pd.Series:  # by label, and for `BF16`
+) -> pd.Series:  # by label
     "Seconds per step of ResNet-50 on two nodes of four A40 GPUs, by the cost model."
     cluster = Machines(A40_SECONDS, nodes=2, per_node=4, between=Link(30e-6, gbit * 1e9 / 8), tree=True)
-    fixed = {TIMED[name]: method for name, method in bench["methods"].items() if TIMED[name] != STREAM}
-    fixed[BF16] = fixed[ALLREDUCE] | {"wire": "bf16"}
+    fixed = {TIMED[name]: method for name, method in bench["methods"].items() if TIMED[name] not in (INSIDE, STREAM)}
     return pd.Series({label: resnet50_step_seconds(method, cluster) for label, method in fixed.items()})
