@@ -18,13 +18,19 @@ from matplotlib.ticker import LogLocator
 from rscd_nb.analysis.factors import OPTIMIZERS
 from rscd_nb.analysis.number_format import brief, points, with_margin
 from rscd_nb.analysis.road_surfaces import (
+    ACCUMULATED,
     ALLREDUCE,
     BF16,
     DECENT,
+    DILOCO,
+    HALVED,
     HIERARCHICAL,
-    LABELS,
+    LOCAL,
+    MACHINES,
+    ONCE,
     ONE,
     POWERSGD,
+    STREAM,
     condition_of,
     gain_of,
     link_name,
@@ -37,20 +43,30 @@ from rscd_nb.methods import colour_of_label
 
 # %% ../../nbs/analysis/headline.ipynb #5f7e5a3f
 _HOOKS = {"bf16": BF16, "lowrank": POWERSGD}  # DDP's compression hooks, by `wire`
-_ROWS = (ALLREDUCE, *_HOOKS.values(), *(label for label in LABELS if label != ALLREDUCE))
+_ROWS = (ALLREDUCE, BF16, POWERSGD, ACCUMULATED, LOCAL, ONCE, DILOCO, DECENT, MACHINES, STREAM, ONE, HALVED)
+_CALCULATED = (ACCUMULATED, LOCAL, ONCE)  # their step times follow from other methods'
+
+
+def _accumulate(run: Run) -> int:
+    return run.record["config"]["train"]["accumulate"]
 
 
 def _label(run: Run) -> str | None:
     if run.setting.workers == run.record["workers_per_node"]:
-        return ONE
-    has_hook = run.rule["strategy"] == "allreduce" and run.rule["between"] == "workers" and run.rule["wire"] in _HOOKS
-    return _HOOKS[run.rule["wire"]] if has_hook else method_label(run)
+        return HALVED if run.record["arm"] == "one_machine_equal_time" else ONE
+    rule = run.rule
+    if rule["strategy"] == "allreduce" and rule["between"] == "workers" and rule["wire"] in _HOOKS:
+        return ACCUMULATED if rule["wire"] == "lowrank" and _accumulate(run) > 1 else _HOOKS[rule["wire"]]
+    if rule["strategy"] == "diloco" and (rule["outer_lr"], rule["outer_momentum"]) == (1, 0):  # the plain mean
+        return LOCAL if rule["sync_every"] < run.record["steps"] else ONCE
+    return method_label(run)
 
 
 def _row(run: Run) -> dict:
     (alpha, remedies), final = condition_of(run), run.record["final"]
     row = {"label": _label(run), "alpha": alpha, "remedies": remedies}
     row |= {"seed": run.seed, "lr": run.record["config"]["train"]["lr"], "steps": run.record["steps"]}
+    row |= {"accumulate": _accumulate(run), "sync_every": run.rule["sync_every"]}
     row["optimizer"] = OPTIMIZERS[run.rule["optimizer"]]
     return row | {key: final[key] for key in ("top1", "top5", "val_loss")}
 
@@ -98,7 +114,7 @@ def rate_search(
     rows = {}
     for run in _compared_runs(runs, "adam") + _compared_runs(runs, "accum-adam"):
         key, lr = arm(run), run.rule["lr"]
-        if (key, lr) in trials:
+        if (key, lr) in trials and sum(tried == key for tried, _ in trials) > 1:
             rates = {"half": lr / 2, "once": lr, "twice": 2 * lr}
             rows[key[:2]] = {"lr": lr} | {name: trials.get((key, rate)) for name, rate in rates.items()}
     return pd.DataFrame({key: rows[key] for key in sorted(rows, key=lambda key: _ROWS.index(key[1]))}, dtype=float).T
@@ -120,31 +136,35 @@ def resnet_steps(
     "Seconds per step of ResNet-50, from all of its benchmarks."
     return steps_by_block(*(bench for name, bench in benches.items() if name.startswith("network-resnet50")))
 
+# %% ../../nbs/analysis/headline.ipynb #0adf6d77
+def amortized_steps(
+    steps: pd.DataFrame,  # by `resnet_steps`
+    factor: float,  # by which exchanges become less frequent
+) -> pd.DataFrame:  # like `steps`
+    "Calculated seconds per batch, if a method's time beyond computing shrinks by a factor."
+    compute = steps["compute only"]
+    return (steps.sub(compute, axis=0) / factor).add(compute, axis=0)
 
+# %% ../../nbs/analysis/headline.ipynb #06d6ab44
 def training_times(
     runs: list[Run],  # of any settings
     benches: dict[str, dict],  # by `load_benches`
 ) -> pd.DataFrame:  # a row per bandwidth in Mbit/s and block, a column per label
     "Seconds of the whole training with IID data."
-    scores, step = resnet_scores(runs), resnet_steps(benches).rename(columns={"compute only": ONE})
-    steps = scores[scores["alpha"] == math.inf].groupby("label")["steps"].first()
-    return (step * steps)[[label for label in _ROWS if label in steps]]
+    scores, timed = resnet_scores(runs), resnet_steps(benches)
+    trained = scores[scores["alpha"] == math.inf].groupby("label").first()
+    per_batch, every = timed.assign(**dict.fromkeys((ONE, HALVED), timed["compute only"])), trained["sync_every"]
+    per_batch[ACCUMULATED] = amortized_steps(timed, trained["accumulate"][ACCUMULATED])[POWERSGD]
+    for label in (LOCAL, ONCE):
+        per_batch[label] = amortized_steps(timed, every[label] / every[DILOCO])[DILOCO]
+    return (per_batch * trained["steps"] * trained["accumulate"])[[*_ROWS]]
 
-# %% ../../nbs/analysis/headline.ipynb #d10f938b
+# %% ../../nbs/analysis/headline.ipynb #7ff516e0
 def best_allreduce(
     steps: pd.DataFrame,  # by `resnet_steps`
 ) -> pd.Series:  # by bandwidth in Mbit/s
-    "The label of the fastest All-Reduce on each link."
+    "The label of the fastest All-Reduce without gradient accumulation on each link."
     return steps[[ALLREDUCE, BF16, POWERSGD, HIERARCHICAL]].groupby("mbit").mean().idxmin(axis=1)
-
-# %% ../../nbs/analysis/headline.ipynb #3db68acc
-def amortized_steps(
-    steps: pd.DataFrame,  # by `resnet_steps`
-    factor: float,  # by which exchanges become less frequent
-) -> pd.DataFrame:  # a row per bandwidth in Mbit/s, a column per label
-    "Calculated seconds per batch, if a method's time beyond computing shrinks by a factor."
-    mean = steps.groupby("mbit").mean()
-    return (mean.sub(mean["compute only"], axis=0) / factor).add(mean["compute only"], axis=0)
 
 # %% ../../nbs/analysis/headline.ipynb #0e20e63d
 def original_figures(
@@ -189,7 +209,7 @@ _LINK_MARKERS = "os^"
 
 
 def _color(label: str) -> str:
-    return "0.45" if label == ONE else colour_of_label(label)
+    return "0.45" if label in (ONE, HALVED) else colour_of_label(label)
 
 
 def _draw_accuracy(ax: Axes, scores: pd.DataFrame, labels: list[str]) -> None:
@@ -205,17 +225,19 @@ def _draw_accuracy(ax: Axes, scores: pd.DataFrame, labels: list[str]) -> None:
 
 
 def _draw_times(ax: Axes, times: pd.DataFrame) -> None:
-    "The mean time on each link, from the fastest link to the slowest."
+    "The mean time on each link, from the fastest link to the slowest. Calculated times are hollow."
     seconds = times.groupby("mbit").mean()[::-1]
+    fills = ["none" if label in _CALCULATED else _color(label) for label in seconds]
     for place, (mbit, marker) in enumerate(zip(seconds.index, _LINK_MARKERS, strict=True)):
         rows = [row + 0.22 * (place - 1) for row in range(seconds.shape[1])]
         ax.semilogx(seconds.loc[mbit], rows, marker, ms=6, mfc="none", mec="black", mew=0.6, label=link_name(mbit))
-        ax.scatter(seconds.loc[mbit], rows, 36, [*map(_color, seconds)], marker=marker, lw=0)
+        ax.scatter(seconds.loc[mbit], rows, 36, fills, marker=marker, lw=0)
     ax.axvline(times[ONE].median(), color="0.55", lw=0.8, ls="--", zorder=0)
     ax.set(xlabel="training time (s)")
     ax.xaxis.set(major_locator=LogLocator(subs=(1, 3)), major_formatter="{x:,.0f}")
     ax.minorticks_off()
-    ax.legend(title="link between machines", loc="lower right", fontsize=9, title_fontsize=9)
+    legend = ax.legend(title="link between machines", loc="lower right", fontsize=9, title_fontsize=9)
+    plt.setp(legend.get_lines(), markerfacecolor="0.75")
 
 
 def draw_headline(
@@ -223,7 +245,7 @@ def draw_headline(
     times: pd.DataFrame,  # by `training_times`
 ) -> Figure:
     "A row per method, with its final accuracy on IID data and its training time."
-    fig, (left, right) = plt.subplots(1, 2, figsize=(8.4, 3.6), sharey=True, width_ratios=(2, 3), layout="constrained")
+    fig, (left, right) = plt.subplots(1, 2, figsize=(8.4, 4.7), sharey=True, width_ratios=(2, 3), layout="constrained")
     _draw_accuracy(left, scores, [*times])
     _draw_times(right, times)
     left.set_yticks(range(times.shape[1]), [*times])

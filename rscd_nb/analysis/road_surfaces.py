@@ -20,6 +20,9 @@ from ..methods import METHODS
 ALLREDUCE, HIERARCHICAL = METHODS["ddp"].label, METHODS["ddp-machines"].label
 DECENT, DILOCO, ONE = METHODS["decent-dp"].label, METHODS["diloco"].label, "one machine"
 POWERSGD, BF16 = METHODS["powersgd"].label, f"{ALLREDUCE}, bf16"
+LOCAL = METHODS["local-sgd"].label
+ACCUMULATED, ONCE = f"{POWERSGD}, accumulation", f"{LOCAL}, one average"
+HALVED = f"{ONE}, half the epochs"
 INSIDE = "All-Reduce within machines only"
 LABELS = (ALLREDUCE, HIERARCHICAL, DECENT, MACHINES, WORKERS, DILOCO, STREAM, ONE)
 TIMED = {  # label by method of `rscd bench network`
