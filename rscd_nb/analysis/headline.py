@@ -146,18 +146,26 @@ def amortized_steps(
     return (steps.sub(compute, axis=0) / factor).add(compute, axis=0)
 
 # %% ../../nbs/analysis/headline.ipynb #06d6ab44
+def final_mean_megabits(runs: list[Run]) -> float:
+    "The size of ResNet-50's fp32 weights."
+    return 32e-6 * _resnet_runs(runs)[0].record["parameters"]
+
+
 def training_times(
     runs: list[Run],  # of any settings
     benches: dict[str, dict],  # by `load_benches`
 ) -> pd.DataFrame:  # a row per bandwidth in Mbit/s and block, a column per label
-    "Seconds of the whole training with IID data."
+    "Seconds of the whole training with IID data, including the final mean."
     scores, timed = resnet_scores(runs), resnet_steps(benches)
     trained = scores[scores["alpha"] == math.inf].groupby("label").first()
     per_batch, every = timed.assign(**dict.fromkeys((ONE, HALVED), timed["compute only"])), trained["sync_every"]
     per_batch[ACCUMULATED] = amortized_steps(timed, trained["accumulate"][ACCUMULATED])[POWERSGD]
     for label in (LOCAL, ONCE):
         per_batch[label] = amortized_steps(timed, every[label] / every[DILOCO])[DILOCO]
-    return (per_batch * trained["steps"] * trained["accumulate"])[[*_ROWS]]
+    times = (per_batch * trained["steps"] * trained["accumulate"])[[*_ROWS]]
+    for label in (DILOCO, DECENT, MACHINES, STREAM):
+        times[label] += final_mean_megabits(runs) / times.index.get_level_values("mbit").to_numpy()
+    return times
 
 # %% ../../nbs/analysis/headline.ipynb #7ff516e0
 def best_allreduce(
