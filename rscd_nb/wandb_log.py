@@ -15,6 +15,7 @@ import threading
 import time
 import urllib.error
 import urllib.request
+from asyncio import CancelledError
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
 from datetime import datetime
@@ -90,11 +91,12 @@ def _sync_command(run: "Run", *options: str) -> str:
 
 # %% ../nbs/base/wandb_log.ipynb #4586c4a3
 UPLOAD = 20  # seconds that an attempt waits at its end for the server to take the rest
+_ERRORS = (Exception, SystemExit, CancelledError)  # wandb exits or cancels its requests if its service has failed
 
 
 def _end_service() -> None:
     "End wandb's service process, even a broken one. The next run starts another."
-    with suppress(Exception, SystemExit):  # teardown exits if the service has failed
+    with suppress(*_ERRORS):
         import wandb
 
         forget_wandb_run()
@@ -118,7 +120,7 @@ def _init(cfg: Config, run_dir: Path, mode: Any, **settings: Any) -> "Run":
             mode=mode,
             settings=wandb.Settings(**settings),
         )
-    except Exception:
+    except _ERRORS:
         _end_service()  # it would keep the ID in use
         raise
 
@@ -174,13 +176,15 @@ def _connect(cfg: Config, run_dir: Path, **settings: Any) -> "Run":
     return run
 
 
-def open_run(cfg: Config, run_dir: Path, commit: str | None = None, **settings: Any) -> "Run | None":
-    "Start a wandb run. Returns None if wandb is off or does not work."
+def open_run(
+    cfg: Config, run_dir: Path, commit: str | None = None, level: str = "WARNING", **settings: Any
+) -> "Run | None":
+    "Start a wandb run. Returns None if wandb is off or does not work, and logs a failure at `level`."
     warn_of_unused_values(cfg)
     try:
         return _connect(cfg, run_dir, git_commit=commit, **settings) if cfg.train.wandb else None
-    except Exception as error:
-        logger.warning(f"wandb failed to start and is disabled: {_redacted(error)}")
+    except _ERRORS as error:
+        logger.log(level, f"wandb failed to start and is disabled: {_redacted(error)}")
         return None
 
 # %% ../nbs/base/wandb_log.ipynb #0917535c
@@ -188,7 +192,7 @@ class _Rows:
     "Merges the lines of metrics into one row per step, and skips the steps that the server has."
 
     def __init__(self, run: "Run") -> None:
-        self.run, self._step = run, run.starting_step
+        self.run, self._step = run, run.step if run.settings.mode == "online" else 0  # the first that the server lacks
         self._row: dict[str, Any] = {}
 
     def add(self, line: dict) -> None:
@@ -247,13 +251,15 @@ class WandbLog:
     def __init__(self, cfg: Config, run_dir: Path) -> None:
         self.cfg, self.run_dir = cfg, run_dir
         self._rows: _Rows | None = None
-        self._is_open = self._is_finished = False
+        self._is_open = self._is_finished = self._has_warned = False
 
     def open(self, commit: str | None, is_finished: bool = False) -> None:
         "Start the wandb run, unless training has finished in an earlier attempt."
         self._is_open, self._is_finished = self.cfg.train.wandb, is_finished
         if not is_finished and (run := open_run(self.cfg, self.run_dir, commit, stop_fn=_request_stop)):
-            self._rows = _Rows(run)
+            with self._guarded():
+                self._rows = _Rows(run)
+        self._has_warned = not (is_finished or self._rows)
 
     def resume(self, lines: list[dict]) -> None:
         "Send the lines of earlier attempts."
@@ -289,14 +295,15 @@ class WandbLog:
                     (self.run_dir / PENDING).unlink(missing_ok=True)
         stop_button.clear()
         if self._is_open and self._is_finished:
-            replay_to_wandb(self.cfg, self.run_dir)
+            replay_to_wandb(self.cfg, self.run_dir, level="INFO" if self._has_warned else "WARNING")
         self._rows, self._is_open = None, False
 
     @contextmanager
     def _guarded(self) -> Generator[None]:
         try:
             yield
-        except Exception as error:
+        except _ERRORS as error:
+            self._has_warned = True
             logger.warning(f"wandb stopped working, and gets the rest when the run resumes or ends: {_redacted(error)}")
             self._rows = None
             _end_service()
@@ -314,9 +321,9 @@ def _final_scores(record: dict) -> dict:
     return record["final"] | {f"test/{k}": v for k, v in record.get("test", {}).items() if k != "confusion"}
 
 # %% ../nbs/base/wandb_log.ipynb #b08950a5
-def _replay(cfg: Config, run_dir: Path, record: dict) -> bool:
+def _replay(cfg: Config, run_dir: Path, record: dict, level: str) -> bool:
     lines = read_jsonl(run_dir / "metrics.jsonl")
-    if not (run := open_run(cfg, run_dir, record.get("git_commit"), stop_fn=lambda: None)):
+    if not (run := open_run(cfg, run_dir, record.get("git_commit"), level, stop_fn=lambda: None)):
         return False
     _take_over(rows := _Rows(run), run_dir, lines)
     rows.send()
@@ -324,7 +331,7 @@ def _replay(cfg: Config, run_dir: Path, record: dict) -> bool:
     return _finish(run, failed=False)
 
 
-def replay_to_wandb(cfg: Config, run_dir: Path, before: float = 0) -> None:
+def replay_to_wandb(cfg: Config, run_dir: Path, before: float = 0, level: str = "WARNING") -> None:
     "Send a finished run's stored metrics if its upload is incomplete, or if it was trained before this time."
     marker, file, why = run_dir / PENDING, run_dir / "record.json", ""
     try:
@@ -332,10 +339,10 @@ def replay_to_wandb(cfg: Config, run_dir: Path, before: float = 0) -> None:
             return
         record = read_json(file)
         is_due = exists(marker) or datetime.fromisoformat(record["started"]).timestamp() < int(before)
-        if not is_due or _replay(cfg, run_dir, record):
+        if not is_due or _replay(cfg, run_dir, record, level):
             marker.unlink(missing_ok=True)
             return
-    except Exception as error:
+    except _ERRORS as error:
         why = f" ({_redacted(error)})"
         _end_service()
-    logger.warning(f"wandb lacks some metrics of {run_dir}{why}; run the same command again to upload them")
+    logger.log(level, f"wandb lacks some metrics of {run_dir}{why}; run the same command again to upload them")

@@ -6,11 +6,12 @@ import shlex
 import shutil
 import subprocess
 import sys
+from asyncio import CancelledError
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any
-from unittest.mock import patch
+from unittest.mock import PropertyMock, patch
 
 import pytest
 import wandb
@@ -83,6 +84,22 @@ def test_failure_during_a_validation(server: WandbServer) -> None:
     fit()
     assert_complete(server)
     assert server.exit_codes == [1, 0] and "wandb sync" not in log()
+
+
+@pytest.mark.parametrize(
+    ("member", "error"),
+    [
+        ("Run.step", AttributeError),
+        ("init", SystemExit),
+        nightly("Run.log", CancelledError),
+        nightly("Run.finish", SystemExit),
+    ],
+)
+def test_any_error_is_one_warning(member: str, error: type[BaseException]) -> None:
+    with patch(f"wandb.{member}", PropertyMock(side_effect=error("broken"))):
+        fit()
+    assert (RUN / "record.json").exists()
+    assert len(re.findall(r"WARNING.*wandb", log())) == 1, log()
 
 
 def test_outage_until_the_end(server: WandbServer) -> None:
