@@ -1,11 +1,16 @@
 # The targets make .venv when it is missing or out of date. PYTHON chooses the interpreter, EXTRAS the DALI build
-# and TORCH the build of torch, such as cu126. Later calls remember the last two.
-PYTHON ?= python3
+# and TORCH the build of torch, such as cu126. Later calls remember all three.
+REMEMBERED := $(realpath .venv/bin/python)
+PYTHON ?= $(or $(REMEMBERED),python3)
+VERSION := -c 'import sys; print("%d.%d" % sys.version_info[:2])'
+ifeq ($(origin PYTHON),command line)
+NEW_PYTHON := $(filter-out v$(shell .venv/bin/python $(VERSION) 2>/dev/null),v$(shell $(PYTHON) $(VERSION) 2>/dev/null))
+endif
 EXTRAS ?= $(shell cat .venv/extras 2>/dev/null || echo dali-cuda110)
 RSCD := .venv/bin/rscd
 # Only from the command line: other projects export TORCH as a version number.
 TORCH :=
-.DEFAULT_GOAL := $(if $(TORCH),.venv/installed,help)
+.DEFAULT_GOAL := $(if $(TORCH)$(NEW_PYTHON),.venv/installed,help)
 
 .PHONY: help quickstart test test-all test-rest test-least test-newest lab slurm-lab reports docs bench clean FORCE
 .DELETE_ON_ERROR:
@@ -13,9 +18,15 @@ TORCH :=
 help:  ## list the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:[^#]*## /\t/' | expand -t 14
 
-.venv/installed: settings.ini setup.py constraints.txt $(if $(TORCH),FORCE)
-	@$(PYTHON) -c 'import sys; sys.exit(not (3, 11) <= sys.version_info < (3, 13))' || { echo "Python 3.11 or 3.12 is needed (DALI's CUDA 11 build has no other), not $$($(PYTHON) --version 2>&1); choose one with: make PYTHON=/path/to/python3"; exit 1; }
-	@[ "$$(uname)" = Linux ] || { echo "rscd-nb needs Linux, for the supervision of its processes."; exit 1; }
+define CHECK_PYTHON
+@[ "$$(uname)" = Linux ] || { echo "rscd-nb needs Linux, for the supervision of its processes."; exit 1; }
+@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null || { echo "$(PYTHON) is not Python 3.11 or later; choose an interpreter with: make PYTHON=/path/to/python3"; exit 1; }
+@$(PYTHON) -c 'import ensurepip, venv' 2>/dev/null || { echo "$(PYTHON) lacks venv or ensurepip; run 'sudo apt install python$$($(PYTHON) $(VERSION))-venv', or without root get a Python from conda or with 'uv python install', and run: make PYTHON=/path/to/python3"; exit 1; }
+endef
+
+.venv/installed: settings.ini setup.py constraints.txt $(if $(TORCH)$(NEW_PYTHON),FORCE)
+	$(CHECK_PYTHON)
+	@[ -z '$(REMEMBERED)' ] || [ "$$('$(REMEMBERED)' $(VERSION))" = "$$($(PYTHON) $(VERSION))" ] || { echo ".venv was made with $(REMEMBERED), and $(PYTHON) is another version; to switch, delete .venv first."; exit 1; }
 	rm -f $@
 	$(PYTHON) -m venv .venv
 	.venv/bin/python .ci/install.py '$(EXTRAS)' pinned '$(TORCH)'
@@ -38,12 +49,13 @@ test-all: .venv/tests  ## every test, also the nightly ones; SHARD=2/4: the seco
 test-rest: .venv/tests  ## the tests that `make test` skips
 	.venv/bin/python .ci/test.py rest
 
-test-least:  ## the distributed notebooks with the oldest supported versions, in .venv-least
+test-least:  ## the quick tests, the distributed notebooks and a default run with the oldest supported versions, in .venv-least
 test-newest:  ## the same with the newest versions, in .venv-newest
 test-least test-newest: test-%:
-	$(PYTHON) -m venv .venv-$*
-	.venv-$*/bin/python .ci/install.py dev,export $*
-	.venv-$*/bin/python .ci/test.py distributed
+	$(CHECK_PYTHON)
+	$(PYTHON) -m venv --clear .venv-$*
+	.venv-$*/bin/python .ci/install.py 'dev,$(EXTRAS)' $*
+	.venv-$*/bin/python .ci/test.py versions
 
 lab: .venv/tests  ## the notebooks in JupyterLab
 	PATH="$$PWD/.venv/bin:$$PATH" .venv/bin/jupyter lab --LabApp.default_url=/lab/tree/nbs/start.ipynb --LabApp.app_settings_dir=.ci/lab --ContentsManager.pre_save_hook=rscd_nb.lab.before_saving $(if $(filter 0,$(shell id -u)),--allow-root)
@@ -55,7 +67,10 @@ reports: .venv/installed  ## the repository's own Method, Results and README, fr
 	$(RSCD) report --runs reports/records --out reports --readme README.md
 
 docs: .venv/tests  ## the documentation site, in _docs; installs Quarto from conda-forge
-	.venv/bin/python .ci/docs.py
+	.venv/bin/python .ci/quarto.py
+	rm -rf _proc
+	PATH="$$PWD/.venv/bin:$$PATH" .venv/bin/nbdev_docs
+	@echo "the site is in _docs: open _docs/index.html, or type python -m http.server --directory _docs"
 
 bench: .venv/installed  ## images per second of each data loader
 	$(RSCD) data synthetic data/synthetic

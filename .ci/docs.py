@@ -1,34 +1,31 @@
-"""The documentation site: `docs.py` builds it in _docs. Where there is no Quarto, it comes from conda-forge.
+"""The hooks with which `nbdev_docs` and `nbdev_preview` build the site.
 
-nbdev makes the pages of notebooks. README, docs/, Method and Results join them, and Quarto renders."""
+nbdev calls `page_cells` for each notebook that has changed, and stores the page in _proc. Quarto renders that folder.
+It calls `docs.py pre-render`, which adds README, docs/ and the reports, and afterwards `docs.py post-render`."""
 
-import json
 import os
 import re
-import shutil
-import subprocess
 import sys
 import tempfile
-import traceback
 import warnings
-from collections.abc import Callable, Iterable, Iterator
-from functools import partial
+from collections.abc import Callable, Iterator
+from functools import cache, partial
 from itertools import filterfalse
 from pathlib import Path
 from typing import Any
 from urllib.parse import urldefrag
 
 import execute
-import quarto
 import yaml
+from execnb.nbio import mk_cell, nb2str, read_nb, write_nb
 from nbdev.config import get_config
 from nbdev.doclinks import _nbpath2html
-from nbdev.serve_drv import exec_nb
 from processors import SiteFilter
 
 ROOT = Path(__file__).resolve().parent.parent
+TREE = ROOT / "_proc"
 REPORTS = ("reports/method.md", "reports/results.md", "reports/appendix.md")
-OTHERS = {"README.md": "index.md", "CONTRIBUTING.md": "docs/contributing.md", "CHANGELOG.md": "docs/changelog.md"}
+OTHERS = {"README.md": "index.ipynb", "CONTRIBUTING.md": "docs/contributing.md", "CHANGELOG.md": "docs/changelog.md"}
 ELSEWHERE = {  # notebooks that write a page, and the page that the site has in their place
     "nbs/index.ipynb": "README.md",
     "nbs/analysis/method.ipynb": "reports/method.md",
@@ -48,6 +45,14 @@ WIDGET_SCRIPTS = re.compile(  # RequireJS and jQuery, from another server
 )
 
 
+def write(name: str, content: bytes) -> None:
+    """Write a file of the site if it has changed: a preview renders again after every write."""
+    path = TREE / name
+    if not path.is_file() or path.read_bytes() != content:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_bytes(content)
+
+
 # Links
 
 
@@ -61,15 +66,14 @@ def page_of(source: str) -> str | None:
     return source if source in REPORTS or re.fullmatch(r"docs/\w+\.md", source) else None
 
 
-def copy_of(source: str, tree: Path) -> str:
+def copy_of(source: str) -> str:
     """Copy a file that is no page to the site; where it lies there."""
     copied = source if Path(source).suffix in SHOWN else f"{source}.txt"
-    (tree / copied).parent.mkdir(parents=True, exist_ok=True)
-    shutil.copy(ROOT / source, tree / copied)
+    write(copied, (ROOT / source).read_bytes())
     return copied
 
 
-def link_on_site(found: re.Match, source: str, page: str, tree: Path) -> str:
+def link_on_site(found: re.Match, source: str, page: str) -> str:
     """A link as the site has it; the text alone where the site has no page, as for a folder."""
     file, anchor = urldefrag(found[2])
     target = os.path.relpath(ROOT / Path(source).parent / file, ROOT)
@@ -77,13 +81,44 @@ def link_on_site(found: re.Match, source: str, page: str, tree: Path) -> str:
         return found[0]
     if (ROOT / target).is_dir() or target in TEMPLATES:
         return found[1]
-    to = os.path.relpath(page_of(target) or copy_of(target, tree), Path(page).parent)
+    to = os.path.relpath(page_of(target) or copy_of(target), Path(page).parent)
     return f"[{found[1]}]({to}{'#' * bool(anchor)}{anchor})"
 
 
-def relink(text: str, source: str, page: str, tree: Path) -> str:
+def relink(text: str, source: str, page: str) -> str:
     """A page's text, with links that hold on the site."""
-    return LINK.sub(partial(link_on_site, source=source, page=page, tree=tree), text)
+    return LINK.sub(partial(link_on_site, source=source, page=page), text)
+
+
+@cache
+def notebooks_by_page() -> dict[str, Path]:
+    """The notebooks, by the addresses of their pages."""
+    return {_nbpath2html(path.relative_to(ROOT / "nbs")).as_posix(): path for path in execute.notebooks()}
+
+
+@cache
+def anchors(page: str) -> set[str]:
+    """The functions and classes that have a heading or an anchor on a page. Those of `exporti` have neither."""
+    cells = read_nb(path).cells if (path := notebooks_by_page().get(page)) else []
+    shown = [cell.source for cell in cells if re.search(r"(?m)^#\| exports?$", cell.source)]
+    source = "\n".join(text for text in shown if not re.search(r"(?m)^#\| hide$", text))
+    return set(re.findall(r"(?m)^(?:def|class) ([a-z]\w*)", source.lower()))
+
+
+def link_within(text: str, page: str) -> str:
+    """Make nbdev's links to functions relative: the site works at any address, and as a folder."""
+    config = get_config(path=ROOT)
+    site = re.escape(f"]({config.doc_host}{config.doc_baseurl}/")
+
+    def to_heading_or_page(link: re.Match) -> str:
+        return link[0] if link[3] in anchors(link[2]) else f"{link[1]}{link[2]})"
+
+    if not config.git_url:  # nbdev's links to the code of functions lead nowhere
+        text = re.sub(r"\[source\]\(/blob/[^)]*\)\{[^}]*\}", "", text)
+    text = re.sub(rf"\[\[(`[^`]+`){site}[^)]*\)\]\(", r"[\1](", text)  # an author's link around nbdev's wins
+    text = re.sub(rf"({site}[^)#]*#\w+)\.\w+\)", r"\1)", text)  # a method's link leads to its class
+    text = re.sub(rf"({site})([^)#]*)#(\w+)\)", to_heading_or_page, text)
+    return re.sub(site, f"]({'../' * page.count('/') or './'}", text)
 
 
 # Pages
@@ -119,60 +154,41 @@ def home(text: str) -> str:
     return with_title(f"{title}\n\n::: buttons\n{buttons}\n:::\n{rest}\n{citation()}", subtitle=said)
 
 
-def add_markdown(source: str, tree: Path) -> None:
-    """Write a Markdown file of the repository as a page of the site."""
-    page = page_of(source)
-    assert page, source
-    text = relink((ROOT / source).read_text(), source, page, tree)
+def markdown_of(source: str) -> str:
+    """The text of a Markdown file of the repository, as the site has it."""
+    text = relink((ROOT / source).read_text(), source, OTHERS.get(source, source))
     text = ROW.sub(lambda row: row[0].replace(" ± ", "\u00a0±\u00a0"), text)  # a number stays beside its interval
-    text = FIGURE.sub(r'![](\2){fig-alt="\1"}', text)
-    path = tree / page
-    path.parent.mkdir(parents=True, exist_ok=True)
-    path.write_text(home(text) if page == "index.md" else with_title(text))
+    return FIGURE.sub(r'![](\2){fig-alt="\1"}', text)
 
 
-def in_lines(text: str) -> list[str]:
-    """A text as notebooks hold it: Quarto loses the line breaks of one that is whole."""
-    return text.splitlines(keepends=True)
+def home_cells() -> list:
+    """The front page as a notebook's cells."""
+    front, end, text = home(markdown_of("README.md")).partition("\n---\n")
+    return [mk_cell(front + end, "raw", id="front"), mk_cell(text, "markdown", id="text")]
 
 
-def change_texts(path: Path, change: Callable[[str], str]) -> None:
+def change_texts(notebook: Any, change: Callable[[str], str]) -> None:
     """Change the Markdown of a notebook: its prose, and what nbdev writes about functions and classes."""
-    notebook = json.loads(path.read_text())
-    for cell in notebook["cells"]:
-        if cell["cell_type"] != "code":
-            cell["source"] = in_lines(change("".join(cell["source"])))
-        for output in cell.get("outputs", []):
-            if "text/markdown" in output.get("data", {}):
-                output["data"]["text/markdown"] = in_lines(change("".join(output["data"]["text/markdown"])))
-    path.write_text(json.dumps(notebook))
+    for cell in notebook.cells:
+        if cell.cell_type != "code":
+            cell.source = change(cell.source)
+        for data in (output.get("data", {}) for output in cell.get("outputs", [])):
+            if "text/markdown" in data:  # in lines, because Quarto loses the line breaks of a single string
+                data["text/markdown"] = change("".join(data["text/markdown"])).splitlines(keepends=True)
 
 
-def add_front_matter(path: Path, **options: Any) -> None:
+def add_front_matter(notebook: Any, **options: Any) -> None:
     """Set Quarto's options for a notebook's page."""
-    notebook = json.loads(path.read_text())
-    front = next(cell for cell in notebook["cells"] if cell["cell_type"] == "raw")
-    front["source"] = ["---\n", *in_lines(yaml.safe_dump(options)), *in_lines("".join(front["source"]))[1:]]
-    path.write_text(json.dumps(notebook))
+    if front := next((cell for cell in notebook.cells if cell.cell_type == "raw"), None):
+        front.source = front.source.replace("---\n", f"---\n{yaml.safe_dump(options)}", 1)
 
 
-def add_pages(tree: Path) -> None:
-    """Give the site, beside nbdev's pages, its front page, the manual, Method and Results, and its navigation."""
-    has_address = bool(get_config(path=ROOT).git_url)
-    for source in (*ELSEWHERE, *TEMPLATES):
-        (tree / source.removeprefix("nbs/")).unlink()
-    for path in sorted(tree.rglob("*.ipynb")):
-        page = path.relative_to(tree).as_posix()
-        change_texts(path, partial(relink, source=f"nbs/{page}", page=page, tree=tree))
-        if not has_address:  # nbdev's links to the code of functions lead nowhere
-            change_texts(path, partial(re.sub, r"\[source\]\(/blob/[^)]*\)\{[^}]*\}", ""))
-        if execute.is_module(ROOT / "nbs" / page) and f"nbs/{page}" not in execute.WALKTHROUGH:
-            add_front_matter(path, search=False)  # readers search for words of the manual
-    for section in code_sections():  # every developer sidebar links to a section's first page
-        add_front_matter(tree / section["contents"][0], sidebar=section["section"])
-    for name in (*OTHERS, *manual(), *REPORTS):
-        add_markdown(name, tree)
-    write_settings(tree)
+def with_panels(notebook: Any, folder: Path) -> Any:
+    """Execute a notebook whose panels move in JupyterLab: the site has pictures of them."""
+    with tempfile.TemporaryDirectory() as temporary:
+        write_nb(notebook, path := Path(temporary, "page.ipynb"))
+        execute.execute(path, folder)
+        return read_nb(path)
 
 
 # Navigation
@@ -209,7 +225,8 @@ def is_for_users(item: Any) -> bool:
 
 def sidebar_entries() -> list[Any]:
     """The site's entries of nbs/sidebar.yml."""
-    return list(on_site(yaml.safe_load((ROOT / "nbs" / "sidebar.yml").read_text())["website"]["sidebar"]["contents"]))
+    file = min(ROOT.glob("nbs/sidebar.yml*"))  # nbdev_readme renames it to sidebar.yml.bak while it runs
+    return list(on_site(yaml.safe_load(file.read_text())["website"]["sidebar"]["contents"]))
 
 
 def code_sections() -> list[dict]:
@@ -232,7 +249,7 @@ def sidebars() -> list[dict]:
     """The sidebar of the user guide, and those of the developer guide."""
     entries = sidebar_entries()
     pages = [name for name in manual() if name not in TO_CHANGE]
-    use = ["index.md", *(item for item in entries if is_for_users(item))]
+    use = ["index.ipynb", *(item for item in entries if is_for_users(item))]
     study = next(filter(is_study, entries))
     study["contents"] = [*REPORTS, *study["contents"]]
     use.insert(use.index(study) + 1, {"section": "Manual", "contents": pages})
@@ -244,108 +261,71 @@ def sidebars() -> list[dict]:
     ]
 
 
-def write_settings(tree: Path) -> None:
-    """Complete nbs/_quarto.yml with the sidebars and with what settings.ini says."""
+def write_settings() -> None:
+    """Complete nbs/_quarto.yml with the list of pages, the sidebars, and what settings.ini says."""
     config = get_config(path=ROOT)
-    settings = yaml.safe_load((tree / "_quarto.yml").read_text())
-    copied = {path.relative_to(tree).parts[0] for path in tree.rglob("*.*") if path.suffix in SHOWN}
-    del settings["project"]["post-render"]  # for nbdev_readme
-    settings["project"] |= {"output-dir": "_docs", "resources": sorted(copied)}
-    website = settings["website"]
-    website |= {"title": config.title, "description": config.description, "sidebar": sidebars()}
+    left_out = [f"!{name.removeprefix('nbs/')}" for name in (*ELSEWHERE, *TEMPLATES) if name != "nbs/index.ipynb"]
+    project = {"render": ["**/*.ipynb", "**/*.md", "**/*.qmd", *left_out], "resources": ["images"]}
+    website = {"title": config.title, "description": config.description, "sidebar": sidebars()}
     if config.git_url:
         website |= {"repo-url": config.git_url, "repo-branch": config.branch, "repo-actions": ["issue"]}
     if config.doc_host:  # a card for messengers needs a whole address
         website |= {"site-url": config.doc_host + config.doc_baseurl, "open-graph": True}
         website["twitter-card"] = {"card-style": "summary_large_image"}
-    (tree / "_quarto.yml").write_text(yaml.safe_dump(settings, sort_keys=False, allow_unicode=True))
+    write("_site.yml", yaml.safe_dump({"project": project, "website": website}, sort_keys=False).encode())
 
 
-# The site
+# Hooks
 
 
-def process_notebooks(tree: Path) -> None:
-    """Copy nbs/ to a new folder, and have nbdev make pages of its notebooks."""
-    shutil.copytree(ROOT / "nbs", tree, ignore=shutil.ignore_patterns(".*", "_*"))
-    shutil.copy(ROOT / "nbs/_quarto.yml", tree)
-    child = os.fork()
-    if not child:  # notebooks leave threads behind, for which an interpreter would wait at its end
-        code = 1
-        try:
-            os.chdir(ROOT)
-            os.environ["IN_TEST"] = "1"
-            sys.path.insert(0, str(ROOT))
-            warnings.filterwarnings("ignore", "Found cells containing imports")  # pages.py finds those that do harm
-            for path in sorted(tree.rglob("*.ipynb")):
-                hides_tests = execute.is_module(path) and f"nbs/{path.relative_to(tree)}" not in execute.WALKTHROUGH
-                exec_nb(path, path, partial(SiteFilter, hides_tests))
-            code = 0
-        except Exception:
-            traceback.print_exc()
-        finally:
-            os._exit(code)
-    if os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]):
-        sys.exit("the notebooks' pages cannot be made")
+def add_pages() -> None:
+    """Give the site the manual, the reports and its navigation."""
+    for source in {*OTHERS, *manual(), *REPORTS} - {"README.md"}:
+        write(OTHERS.get(source, source), with_title(markdown_of(source)).encode())
+    write_settings()
 
 
-def documented(tree: Path) -> set[str]:
-    """The functions and classes that have a heading or an anchor, as PAGE#ANCHOR. Those of `exporti` have neither."""
-    found = set()
-    for path in tree.rglob("*.ipynb"):
-        page = _nbpath2html(path.relative_to(tree)).as_posix()
-        names = re.findall(r'(?:"|\\n)#+ (\w+)(?:\\n|")|\[\]\{#(\w+)\}', path.read_text())
-        found |= {f"{page}#{(heading or anchor).lower()}" for heading, anchor in names}
-    return found
+def page_cells(file: str) -> list:
+    """The cells of a notebook's page."""
+    path = Path(file).resolve()
+    source, page = str(path.relative_to(ROOT)), str(path.relative_to(ROOT / "nbs"))
+    if page == "index.ipynb":
+        add_pages()  # a preview lists its pages before it calls pre-render
+        return home_cells()
+    if source in (*ELSEWHERE, *TEMPLATES):
+        return []
+    is_reference = execute.is_module(path) and source not in execute.WALKTHROUGH
+    warnings.filterwarnings("ignore", "Found cells containing imports")  # pages.py finds those that do harm
+    SiteFilter(hides_tests=is_reference)(notebook := read_nb(path))
+    if page.startswith(("start.", "explore/")) and '"image/png"' not in path.read_text():
+        notebook = with_panels(notebook, path.parent)
+    change_texts(notebook, lambda text: link_within(relink(text, source, page), page))
+    if is_reference:
+        add_front_matter(notebook, search=False)  # readers search for words of the manual
+    for section in code_sections():  # every developer sidebar links to a section's first page
+        if section["contents"][0] == page:
+            add_front_matter(notebook, sidebar=section["section"])
+    return notebook.cells
 
 
-def link_within(tree: Path) -> None:
-    """Make nbdev's links to functions relative: the site works at any address, and as a folder."""
-    config = get_config(path=ROOT)
-    site = re.escape(f"]({config.doc_host}{config.doc_baseurl}/")
-    method = rf"({site}[^)#]*#\w+)\.\w+\)"  # has no heading: the link leads to its class
-    nested = rf"\[\[(`[^`]+`){site}[^)]*\)\]\("  # nbdev's link in the text of an author's link, which wins
-    headings = documented(tree)
-
-    def to_heading_or_page(link: re.Match) -> str:
-        return link[0] if link[2] + link[3] in headings else f"{link[1]}{link[2]})"
-
-    for path in tree.rglob("*.ipynb"):
-        up = "../" * (len(path.relative_to(tree).parts) - 1) or "./"
-        change_texts(path, partial(re.sub, nested, r"[\1]("))
-        change_texts(path, partial(re.sub, method, r"\1)"))
-        change_texts(path, partial(re.sub, rf"({site})([^)#]*)(#\w+)\)", to_heading_or_page))
-        change_texts(path, partial(re.sub, site, f"]({up}"))
+def pre_render() -> None:
+    """Follow the changes that nbdev does not see: edits outside nbs/, and deleted pages."""
+    if os.environ.get("QUARTO_PROJECT_RENDER_ALL"):
+        for path in [*TREE.rglob("*.ipynb"), *TREE.glob("docs/*.md")]:
+            if not (ROOT / "nbs" / path.relative_to(TREE)).exists():
+                path.unlink()
+    add_pages()
+    index = read_nb(ROOT / "nbs/index.ipynb")
+    index.cells = home_cells()
+    write("index.ipynb", nb2str(index).encode())
 
 
-def show_panels(tree: Path) -> None:
-    """Execute the notebooks whose panels move in JupyterLab: the site has pictures of them."""
-    for page in ("start.ipynb", *sorted(f"explore/{path.name}" for path in (tree / "explore").glob("*.ipynb"))):
-        if '"image/png"' not in (tree / page).read_text():
-            execute.execute(tree / page, (ROOT / "nbs" / page).parent)
-
-
-def drop_widget_scripts(site: Path) -> None:
+def post_render() -> None:
     """Quarto takes every output in HTML for a widget, and adds scripts for it. Tables and pictures need none."""
-    for path in site.rglob("*.html"):
-        path.write_text(WIDGET_SCRIPTS.sub("", path.read_text()))
-
-
-def main(omitted: Iterable[str] = ()) -> None:
-    """Build the site. Its test has some notebooks `omitted` from rendering, by their paths in nbs/."""
-    command = quarto.find_or_install()  # first: without it there will be no site
-    with tempfile.TemporaryDirectory() as folder:  # not _proc, which nbdev_readme takes for its cache
-        process_notebooks(tree := Path(folder, "site"))
-        show_panels(tree)
-        add_pages(tree)
-        link_within(tree)
-        for page in omitted:
-            (tree / page).unlink()
-        subprocess.run([command, "render", "--no-cache"], cwd=tree, check=True)
-        drop_widget_scripts(tree / "_docs")
-        shutil.rmtree(ROOT / "_docs", ignore_errors=True)
-        shutil.move(tree / "_docs", ROOT / "_docs")
-    print("the site is in _docs: open _docs/index.html, or type python -m http.server --directory _docs")
+    for name in os.environ["QUARTO_PROJECT_OUTPUT_FILES"].splitlines():
+        if name.endswith(".html"):
+            write(name, WIDGET_SCRIPTS.sub("", (TREE / name).read_text()).encode())
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    {"pre-render": pre_render, "post-render": post_render}[sys.argv[1]]()

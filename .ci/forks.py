@@ -12,7 +12,7 @@ import sys
 import traceback
 import weakref
 from collections.abc import Callable
-from contextlib import redirect_stderr, redirect_stdout, suppress
+from contextlib import nullcontext, redirect_stderr, redirect_stdout, suppress
 from functools import cache, partialmethod
 from importlib import import_module
 from pathlib import Path
@@ -88,7 +88,11 @@ def run_file(path: str, tier: str, results: Path) -> None:
         from nbdev.test import CaptureShell, nbdev_test
 
         flags = {"quick": "", "slow": "slow slurm", "nightly": "slow slurm nightly"}[tier]
-        with patch.object(CaptureShell, "run_all", partialmethod(vars(CaptureShell)["run_all"], postproc=_show_skips)):
+        is_marked = '"<!-- pytestmark: ' in Path(path).read_text()  # then `skip_exec` is only for nbdev's own commands
+        with (
+            patch.object(CaptureShell, "run_all", partialmethod(vars(CaptureShell)["run_all"], postproc=_show_skips)),
+            patch("nbdev.test.str2bool", return_value=False) if is_marked else nullcontext(),
+        ):
             nbdev_test.__wrapped__(path=path, flags=flags, n_workers=0)
     elif path.startswith("tests/"):
         markers = {"quick": "not slow and not nightly", "slow": "not nightly", "nightly": ""}[tier]

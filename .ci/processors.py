@@ -119,9 +119,9 @@ class SiteFilter(processors.FilterDefaults):
     def __init__(self, hides_tests: bool):
         self.hides_tests = hides_tests
 
-    def base_procs(self) -> list:
+    def procs(self) -> list:
         """The processors, in the order in which they run."""
         unused = (processors.add_fold, processors.mv_exports)
         ours = {processors.add_show_docs: DocumentExports, processors.add_links: add_links}
-        procs = [ours.get(proc, proc) for proc in super().base_procs() if proc not in unused]
+        procs = [ours.get(proc, proc) for proc in self.base_procs() if proc not in unused]
         return procs + [HideTests] * self.hides_tests

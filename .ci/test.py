@@ -5,6 +5,7 @@
     test.py all           also the nightly ones
     test.py rest          the files that have slow or nightly tests
     test.py distributed   the notebooks that depend most on the version of torch
+    test.py versions      those, the quick tests, wandb's, and a default run with its report
 
 PART in the environment is `ci`, `all`, or names such as "gossip pages", whose files run whole. SHARD=2/4 runs the
 second quarter of the files. `ci` and `all` list each file's duration, and keep durations and CPU times as JUnit XML
@@ -53,7 +54,7 @@ def shard_of(tests: list[suite.Test], shard: str) -> list[suite.Test]:
 def main() -> None:
     """Run what the command line, PART and SHARD ask for."""
     what, part = " ".join(sys.argv[1:]) or "quick", os.environ.get("PART", "").strip()
-    if what not in ("quick", "ci", "all", "rest", "distributed"):
+    if what not in ("quick", "ci", "all", "rest", "distributed", "versions"):
         sys.exit(__doc__)
     if part in ("ci", "all"):
         what, part = part, ""

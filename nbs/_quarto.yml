@@ -1,7 +1,13 @@
-# `make docs` adds the sidebars, and what settings.ini says: title, addresses.
+# nbdev copies this folder to _proc, where Quarto renders it.
 project:
   type: website
-  post-render: python ../nbs/_readme.py  # nbdev_readme renders in _proc
+  output-dir: _docs
+  pre-render: python ../.ci/docs.py pre-render
+  post-render:
+    - python ../.ci/docs.py post-render
+    - python ../nbs/_readme.py
+
+metadata-files: [_site.yml]  # written by .ci/docs.py: the list of pages, the sidebars, title and addresses
 
 format:
   html:

@@ -40,6 +40,8 @@ website:
           - base/console.ipynb
           - 01_config.ipynb
           - base/cells.ipynb
+          - base/dependencies.ipynb
+          - base/site_page.ipynb
           - base/parts.ipynb
           - base/randomness.ipynb
           - base/wandb_sweep.ipynb
@@ -240,6 +242,7 @@ website:
           - training/part_inputs.ipynb
           - training/run_code.ipynb
           - training/same_run.ipynb
+          - training/cell_names.ipynb
           - training/run.ipynb
           - training/trainer.ipynb
           - training/held_out.ipynb

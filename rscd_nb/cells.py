@@ -6,20 +6,25 @@
 __all__ = []
 
 # %% ../nbs/base/cells.ipynb #4f2e07e1
+import ast
 import dis
 import hashlib
 import io
+import linecache
 import os
 import re
 import sys
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from functools import cached_property
+from itertools import pairwise
 from pathlib import Path
 from types import CodeType, FunctionType, ModuleType
 from typing import Any
 
 import cloudpickle
 
+from .chapters import syntax_digest
 from .core import UserError, write_atomic, writing
 
 # %% ../nbs/base/cells.ipynb #6f81b06e
@@ -35,13 +40,16 @@ def _module(name: str) -> list:
     return [name, file.read_bytes() if file.is_file() and not name.startswith("rscd_nb.") else b""]
 
 
+_CACHES = {"__dict__", "__weakref__", "__slotnames__", "__annotations__", "_abc_impl"}  # attributes of classes
+_CACHES |= {"__firstlineno__", "__static_attributes__", "__annotate_func__", "__annotations_cache__"}  # from 3.13 on
+
+
 def _definition(code: FunctionType | type) -> list:
     "The parts of a function or class; of an imported one, its name."
     if code.__module__ not in ("__main__", None) and "<" not in code.__qualname__:
         return [*_module(code.__module__), code.__qualname__]
     if isinstance(code, type):
-        caches = ("__dict__", "__weakref__", "__slotnames__", "__annotations__", "_abc_impl")
-        return [code.__name__, code.__bases__, {k: v for k, v in vars(code).items() if k not in caches}]
+        return [code.__name__, code.__bases__, {k: v for k, v in vars(code).items() if k not in _CACHES}]
     from rscd_nb.torch_patches import code_and_globals  # not earlier: configurations are read without torch
 
     bytecode, namespace = code_and_globals(code)
@@ -50,13 +58,20 @@ def _definition(code: FunctionType | type) -> list:
     return [bytecode, code.__defaults__, code.__kwdefaults__, closure, used]
 
 # %% ../nbs/base/cells.ipynb #403673ed
+def _bytecode(code: CodeType) -> tuple:
+    if "__firstlineno__" not in code.co_names:
+        return code.co_code, code.co_consts, code.co_names, code.co_varnames
+    steps = pairwise(dis.get_instructions(code))  # the body of a class, which stores its line number
+    return tuple((step.opname, step.argval) for step, then in steps if then.argval != "__firstlineno__")
+
+
 def _parts(value: Any) -> Any:
     "What a value consists of, without addresses, file names and line numbers."
     match value:
         case FunctionType() | type():
             return _definition(value)
         case CodeType():
-            return value.co_code, value.co_consts, value.co_names, value.co_varnames
+            return _bytecode(value)
         case ModuleType():
             return _module(value.__name__)
         case property():
@@ -85,13 +100,37 @@ def _state(value: Any) -> Any:
         return []
 
 
-def value_digest(value: Any, within: tuple[int, ...] = ()) -> str:
+def value_digest(value: Any, within: tuple[int, ...] = (), parts_of: Callable = _parts) -> str:
     "A digest that is the same in every process; `within` holds the values that contain this one."
     if value is None or isinstance(value, (int, float, str, bytes)):
         return repr(value)
-    parts = [] if id(value) in within else [value_digest(part, (*within, id(value))) for part in _parts(value)]
+    parts = (
+        [] if id(value) in within else [value_digest(part, (*within, id(value)), parts_of) for part in parts_of(value)]
+    )
     parts = sorted(parts) if isinstance(value, (set, frozenset)) else parts
     return hashlib.sha256(repr([type(value).__name__, parts]).encode()).hexdigest()
+
+# %% ../nbs/base/cells.ipynb #6964c8d0
+def _syntax(code: CodeType) -> str:
+    "The digest of a function's source; empty if there is none, or if its line begins several functions."
+    with suppress(SyntaxError, ValueError):
+        nodes = ast.walk(ast.parse("".join(linecache.getlines(code.co_filename))))
+        functions = (node for node in nodes if isinstance(node, ast.FunctionDef | ast.Lambda))
+        (found,) = (f for f in functions if [*getattr(f, "decorator_list", ()), f][0].lineno == code.co_firstlineno)
+        return syntax_digest(found)
+    return ""
+
+
+def _portable_parts(value: Any) -> Any:
+    "`_parts`, without what depends on the version of Python."
+    match value:
+        case CodeType() if digest := _syntax(value):
+            return [digest]
+        case Path():
+            return [str(value)]
+        case Mapping():
+            return [item for item in value.items() if item[0] != "__doc__"]  # Python 3.13 dedents docstrings
+    return _parts(value)
 
 # %% ../nbs/base/cells.ipynb #ebd06c85
 class _Copier(cloudpickle.Pickler):
@@ -106,6 +145,7 @@ class _Copier(cloudpickle.Pickler):
 
 
 _FILE = """# {name}, as it was defined in a notebook or a script.
+# source {source}, Python {version[0]}.{version[1]}
 import pickle
 import sys
 
@@ -128,12 +168,13 @@ def save_definition(
     name, version, pickled = name if name.isidentifier() else "custom", sys.version_info[:2], io.BytesIO()
     try:
         _Copier(pickled).dump(code)
-        digest = value_digest([version, code])[:12]
+        digest, source = value_digest([version, code])[:12], value_digest(code, parts_of=_portable_parts)[:12]
     except Exception as e:  # whatever the user's objects raise
         raise UserError(f"{key}: {name} uses a value that cannot be saved ({e}); create it inside {name}.") from None
     cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
     with writing(file := cache / "rscd-nb" / "cells" / f"cell-{digest}.py"):
-        write_atomic(file, _FILE.format(name=name, version=version, folder=os.getcwd(), pickled=pickled.getvalue()))
+        text = _FILE.format(name=name, source=source, version=version, folder=os.getcwd(), pickled=pickled.getvalue())
+        write_atomic(file, text)
     return f"{file}:{name}"
 
 

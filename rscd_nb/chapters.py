@@ -46,6 +46,11 @@ def short_digest(value: Any) -> str:
     "Twelve hex digits for nested containers of strings."
     return hashlib.sha256(ascii(value).encode()).hexdigest()[:12]
 
+
+def syntax_digest(tree: ast.AST | list[ast.AST]) -> str:
+    "A digest of code that is the same on every version of Python."
+    return short_digest(_canonical(tree))
+
 # %% ../nbs/base/chapters.ipynb #a423f061
 def _named(statement: ast.stmt) -> Iterator[tuple[str, ast.AST]]:
     "What a top-level statement defines, by name."
@@ -75,7 +80,7 @@ def definitions(source: str) -> dict[str, Definition]:
         for name, node in _named(statement):
             found[name].append(node)
     return {
-        name: Definition(short_digest(_canonical(nodes)), "\n".join(map(ast.unparse, nodes)))
+        name: Definition(syntax_digest(nodes), "\n".join(map(ast.unparse, nodes)))
         for name, nodes in found.items()
         if name not in ("__all__", "_all_")
     }

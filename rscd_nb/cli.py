@@ -747,6 +747,7 @@ def environment():
 
     import torch
 
+    from rscd_nb.dependencies import dali_requirement
     from rscd_nb.distributed.comm.devices import nccl_version
     from rscd_nb.distributed.comm.gpu_check import start_gpu
     from rscd_nb.jobs.netlab import obstacle
@@ -759,7 +760,7 @@ def environment():
         "CPUs": f"{cores()}" + (f" of {os.cpu_count()} (limited by affinity or a CPU quota)" if cores() < os.cpu_count() else ""),
         "GPUs": ", ".join([gpu.name for gpu in gpus if gpu.name] + sorted({gpu.problem for gpu in gpus} - {""})) or "none: training runs on the CPU",
         "NCCL": nccl_version() or "missing",
-        "DALI": _dali() or "missing: images are decoded with torchvision (install with: pip install -e '.[dali-cuda110]')",
+        "DALI": _dali() or f"missing: images are decoded with torchvision (install with: pip install {dali_requirement()})",
         "network emulation": obstacle() or "ready",
         "Slurm": "sbatch found" if shutil.which("sbatch") else "no sbatch: --slurm needs a cluster's login node",
         "local Slurm cluster": f"needs {', '.join(missing)} (Debian: apt install slurm-wlm munge)" if (missing := missing_daemons()) else "ready: make slurm-lab",

@@ -8,6 +8,8 @@ import tempfile
 import unittest
 from pathlib import Path
 
+import nbdev.test
+
 from rscd_nb.exports import is_added
 
 NOTEBOOKS = Path(__file__).resolve().parent.parent / "nbs"
@@ -45,6 +47,12 @@ class QuickCells(unittest.TestCase):
         texts = {f"{path.parent.name}-{path.name}": path.read_text() for path in NOTEBOOKS.rglob("*.ipynb")}
         notebooks = {name: json.loads(text) for name, text in texts.items() if "#| nightly" in text}
         self.assertEqual(needed_from_slow_cells(notebooks, "nightly"), set())
+
+    def test_nbdev_test_skips_marked_notebooks(self):
+        marked = [path for path in NOTEBOOKS.rglob("*.ipynb") if '"<!-- pytestmark: ' in path.read_text()]
+        self.assertTrue(marked)
+        for path in marked:
+            self.assertEqual(nbdev.test.test_nb(path), (True, 0), f"{path} needs the line '- skip_exec: true'")
 
     def test_finds_a_dependency(self):
         code = {"cell_type": "code", "metadata": {}, "outputs": [], "execution_count": None}

@@ -13,7 +13,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        python: ["3.11", "3.12"]
+        python: ["3.11", "3.14"]
         shard: [1, 2, 3, 4]
     env:
       SHARD: ${{ matrix.shard }}/4

@@ -6,18 +6,20 @@ on:
     - cron: "0 5 * * 1"  # new releases come without a push
 permissions: { contents: read }
 jobs:
-  distributed:
+  versions:
     name: ${{ matrix.versions }}
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     strategy:
       fail-fast: false
       matrix:
-        versions: [least, newest]
+        include:
+          - { versions: least, python: "3.11" }
+          - { versions: newest, python: "3.14" }
     steps:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
-        with: { python-version: "3.11" }
+        with: { python-version: "${{ matrix.python }}" }
       - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0  # emulated networks are namespaces of a user
       - run: make test-${{ matrix.versions }}
         env: { UV_TORCH_BACKEND: cpu }

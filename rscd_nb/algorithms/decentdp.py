@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 import torch.distributed as dist
 from loguru import logger
+from ..dependencies import require_decent_dp
 from torch import Tensor, nn
 from torch.profiler import record_function
 
@@ -137,6 +138,8 @@ class DecentDP(Parallel):
         super().check(cfg, world_size, workers_per_node)
         if world_size < cls.min_workers:
             return
+        if not cfg.simulate:
+            require_decent_dp("train.strategy decent-dp")
         make_topology(cfg.topology, world_size, workers_per_node)
         if cfg.topology == "ring" and world_size % 2:
             raise UserError(
@@ -145,6 +148,7 @@ class DecentDP(Parallel):
             )
 
     def __init__(self, model: nn.Module, cfg: TrainConfig, steps_per_epoch: int, world: World):
+        require_decent_dp("train.strategy decent-dp")
         from decent_dp.ddp import DecentralizedDataParallel
 
         super().__init__(model, cfg, steps_per_epoch, world)

@@ -10,7 +10,6 @@ __all__ = ['steps_per_epoch', 'upright', 'BadImage', 'Encoded', 'RoadImages', 'L
 # %% ../../nbs/data/14_loader.ipynb #e6c3e2d7
 import ctypes
 import gc
-import importlib.util
 import io
 import os
 import warnings
@@ -43,6 +42,7 @@ from .pipeline import MEAN, STD, dali_pipeline, epoch_order, torchvision_augment
 from .preload import known_intact
 from .readers import FileBatch, ReaderPool, ReadRequest, mapped_batch, plain_webp
 from .windows import ACROSS, DOWN, Cropping, centre_window, random_window
+from ..dependencies import dali_requirement
 from ..edits import edit_error, is_edited, wrong_result
 from ..launcher.wsl import wsl_networking
 from ..storage import StorageError, storage_errors
@@ -433,6 +433,20 @@ def import_dali() -> None:
             warnings.showwarning(warning.message, warning.category, warning.filename, warning.lineno)
 
 
+@cache
+def dali_problem() -> str:
+    "Why DALI cannot be imported, and the remedy; empty if it can."
+    try:
+        import_dali()
+        import_module("nvidia.dali.plugin.pytorch")
+    except Exception as e:  # a build for another Python fails in many ways
+        install = f"pip install {dali_requirement()}"
+        if isinstance(e, ModuleNotFoundError) and e.name in ("nvidia", "nvidia.dali"):
+            return f"nvidia-dali is not installed; add it with `{install}`"
+        return f"nvidia-dali cannot be imported ({type(e).__name__}: {str(e).partition(chr(10))[0]}); uninstall it and run `{install}`"
+    return ""
+
+
 def _blank(images: int) -> FileBatch:
     "A batch of tiny images that any decoder reads."
     Image.new("RGB", (16, 16)).save(file := io.BytesIO(), "JPEG")
@@ -643,12 +657,9 @@ def loader_class(
     device: torch.device = torch.device("cpu"),  # where batches go
 ) -> type[Loader]:  # raises UserError when DALI is asked for and missing
     "The backend to use on this machine."
-    has_dali = importlib.util.find_spec("nvidia") is not None and importlib.util.find_spec("nvidia.dali") is not None
-    if choice == "dali" and not has_dali:
-        raise UserError("data.loader is 'dali' but nvidia-dali is not installed; pip install 'rscd-nb[dali-cuda110]' or set data.loader=auto.")
-    if choice == "auto" and not has_dali:
-        logger.info("nvidia-dali is not installed: images are decoded with torchvision, which is slower")
-    if choice == "auto" and has_dali and _dali_supports(device):
+    if choice == "dali" and dali_problem():
+        raise UserError(f"data.loader is 'dali' but {dali_problem()}, or set data.loader=auto.")
+    if choice == "auto" and not dali_problem() and _dali_supports(device):
         return _working_dali_loader(device)
     return DaliLoader if choice == "dali" else TorchvisionLoader
 

@@ -11,6 +11,8 @@ from functools import cache
 from glob import escape
 from pathlib import Path
 
+from ..training.cell_names import with_cell_names
+
 from ..config import Config, read_config
 from ..core import UserError, expand, read_json
 from ..records import packed_run
@@ -58,7 +60,11 @@ def find_run(
     if exists(folder):
         return folder
     same_arm = glob(folder.parent, f"{escape(name[:-8])}{'[0-9a-f]' * 8}{escape(suffix)}/config.toml")
-    same_run = [config for config in same_arm if _hash_in(config, retry(config.stat).st_mtime) == cfg.hash]
+    same_run = [
+        config
+        for config in same_arm
+        if _hash_in(config, retry(config.stat).st_mtime) == with_cell_names(cfg, config.parent).hash
+    ]
     if same_run:
         return max(same_run, key=lambda config: retry(config.stat).st_mtime).parent
     earlier = folder.with_name(run_id(cfg.with_earlier_defaults(), processes) + suffix)

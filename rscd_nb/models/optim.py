@@ -8,19 +8,18 @@ __all__ = ['SharedAdam', 'SketchedAdam', 'lr_scale', 'NORMS', 'no_decay', 'make_
 # %% ../../nbs/models/21_optim.ipynb #484ce478
 import zlib
 from collections.abc import Iterable
+from importlib.util import find_spec
 
 import torch
-from decent_dp.optim import AccumAdam, AccumAdamW
 from torch import Tensor, nn
 from torch.optim import SGD, Adam, AdamW, Optimizer
 
 from ..config import SHARED, TrainConfig
+from ..dependencies import require_decent_dp
 from ..distributed.comm.devices import is_gpu
 from .global_adam import GlobalAdam
 from ..released import moved_names
 from ..torch_patches import skip_graph_check
-
-skip_graph_check(AccumAdam, AccumAdamW)
 
 # %% ../../nbs/models/21_optim.ipynb #b7fee9c7
 _all_ = ["NORMS", "no_decay", "make_optimizer", "lr_factor", "make_scheduler"]
@@ -211,12 +210,16 @@ class _ByCount(Optimizer):
             p.grad = gradient
 
 
-class _AccumAdam(_ByCount, AccumAdam):
-    "decent-dp's accumulating Adam."
+if find_spec("decent_dp"):
+    from decent_dp.optim import AccumAdam, AccumAdamW
 
+    skip_graph_check(AccumAdam, AccumAdamW)
 
-class _AccumAdamW(_ByCount, AccumAdamW):
-    "decent-dp's accumulating AdamW."
+    class _AccumAdam(_ByCount, AccumAdam):
+        "decent-dp's accumulating Adam."
+
+    class _AccumAdamW(_ByCount, AccumAdamW):
+        "decent-dp's accumulating AdamW."
 
 
 
@@ -243,5 +246,8 @@ def adam_variant(groups: list[dict], names: dict[Tensor, str], cfg: TrainConfig,
         return SketchedAdam(groups, lr, betas, names=names, **rule)
     if cfg.second_moment in SHARED:
         return SharedAdam(groups, lr, betas, **rule)
-    accumulating = {"accum-adam": _AccumAdam, "accum-adamw": _AccumAdamW}.get(cfg.optimizer)
-    return accumulating(groups, lr=lr, betas=betas, accum_iter=cfg.accum_iter) if accumulating else None
+    if cfg.optimizer not in ("accum-adam", "accum-adamw"):
+        return None
+    require_decent_dp(f"train.optimizer {cfg.optimizer}")
+    accumulating = _AccumAdam if cfg.optimizer == "accum-adam" else _AccumAdamW
+    return accumulating(groups, lr=lr, betas=betas, accum_iter=cfg.accum_iter)

@@ -18,6 +18,7 @@ from pathlib import Path
 import numpy as np
 import torch
 import torch.distributed as dist
+from ..dependencies import require_decent_dp
 from torch import Tensor, nn
 
 from ..algorithms.optimizer_probes import check_arrangement, suit_format_to_optimizer
@@ -72,6 +73,8 @@ def check_training(
     "Reject a model, strategy, compression, topology or batch size that is unknown or does not fit the workers."
     find_model(t.model)
     check_params(t)
+    if t.optimizer in ("accum-adam", "accum-adamw"):
+        require_decent_dp(f"train.optimizer {t.optimizer}")
     check_strategy(t, world_size, t.workers_per_node or workers_per_node)
     check_skew_settings(t, world_size, t.workers_per_node or workers_per_node)
     (check_division if allows_uneven_batches(t) else check_batch)(t, world_size)
@@ -206,7 +209,8 @@ def plan(
         )
     check_training(t, world_size, t.simulate or processes_per_node)
     check_params(cfg.data)
-    loader_class(cfg.data.loader)
+    if cfg.data.loader == "dali":
+        loader_class("dali")
     data = staged_data(cfg, trained_on)
     if cfg.data.test:
         read_test_split(cfg, data)

@@ -15,6 +15,7 @@ from typing import Any, Self
 
 import torch
 from loguru import logger
+from .cell_names import with_cell_names
 from torch import nn
 
 from ..algorithms.rule_strategy import WorldWithShards
@@ -100,6 +101,7 @@ class Run:
         cfg: Config,  # the experiment
         run_dir: str | Path,  # made if missing
     ) -> None:  # raises UserError
+        cfg = with_cell_names(cfg, Path(run_dir))
         self._given, self.watch, self.world = cfg, Stopwatch(), World.from_env(cfg.train.device)
         self.cfg = config_to_resume(cfg, Path(run_dir))
         if self.world.size > 1:

@@ -20,7 +20,7 @@ from ..algorithms.simulate import Simulated, check_memory
 from ..algorithms.strategy import Parallel
 from ..config import Config
 from ..core import is_own
-from ..data.loader import loader_class
+from ..data.loader import dali_problem, loader_class
 from ..data.partition import shares
 from ..data.synthetic import recipe_of
 from ..distributed.comm.process_group import World
@@ -50,6 +50,8 @@ def log_plan(cfg: Config, checked: Plan, world: World) -> None:
     )
     if "optimizer" in t.own_parts and t.beta2 != type(t).model_fields["beta2"].default:  # most training files set it
         logger.warning("train.beta2 does not reach a custom optimizer; give it its values in train.params")
+    if cfg.data.loader == "auto" and world.leads_folder and dali_problem():
+        logger.warning(f"images are decoded with torchvision, which is slower, because {dali_problem()}")
     holders = np.bincount(np.concatenate(checked.shards), minlength=n)
     if (holders != 1).any():
         logger.warning(f"the partition leaves out {(holders == 0).sum()} images, and repeats {(holders > 1).sum()}")

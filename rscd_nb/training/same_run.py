@@ -12,6 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from loguru import logger
+from .cell_names import with_cell_names
 
 from ..chapters import CHAPTERS
 from ..config import Config, read_config
@@ -50,6 +51,7 @@ _OUTER_STEP = "outer_lr", "outer_momentum"
 
 def config_to_resume(cfg: Config, run_dir: Path) -> Config:
     "The configuration to train with in a folder: a run that began with an earlier default keeps it."
+    cfg = with_cell_names(cfg, run_dir)
     earlier, before = cfg.with_earlier_defaults(), _trained_with(run_dir)
     is_earlier = before and all(getattr(before.train, key) == getattr(earlier.train, key) for key in _OUTER_STEP)
     cfg = earlier if is_earlier else cfg

@@ -32,9 +32,9 @@ class Readme(unittest.TestCase):
             self.skipTest("there is no Quarto, and no micromamba to install it")
         quarto.find_or_install()
         copy = Path(self.enterContext(tempfile.TemporaryDirectory()))
-        for name in ("nbs", "rscd_nb", "reports", "config"):
+        for name in ("nbs", "rscd_nb", "reports", "config", "docs", ".ci"):
             shutil.copytree(ROOT / name, copy / name, ignore=other_notebooks)
-        for name in ("settings.ini", "README.md"):
+        for name in ("settings.ini", "README.md", "CONTRIBUTING.md", "CHANGELOG.md", "CITATION.cff"):
             shutil.copy(ROOT / name, copy)
         index, edit = copy / "nbs/index.ipynb", ("## Limits", "## Known limits")
         index.write_text(index.read_text().replace(*edit))

@@ -4,6 +4,7 @@ nbdev processes every notebook. Quarto takes seconds per page, so the sample has
 of the developer guide. `Makefile::pages` checks the links of all notebooks in their source."""
 
 import json
+import os
 import shutil
 import subprocess
 import sys
@@ -12,13 +13,13 @@ from pathlib import Path
 import execute
 import pytest
 import quarto
+import yaml
 from crawl import Site
 
 from docs import code_sections
 
 ROOT = Path(__file__).resolve().parents[2]
 COPY = 'git ls-files -z --cached --others --exclude-standard | xargs -0 cp --parents -t "$0"; cd "$0"; git init -q'
-BUILD = "import sys; sys.path.insert(0, '.ci'); import docs; docs.main(omitted=sys.argv[1:])"
 
 
 def test_crawl_excuses_only_omitted_pages(tmp_path):
@@ -37,10 +38,17 @@ def test_site(extent, tmp_path):
     kept |= {f"nbs/{section['contents'][0]}" for section in code_sections()[::5]}
     omitted = [page for page in guide if f"nbs/{page}" not in kept] if extent == "sample" else []
     subprocess.run(["bash", "-c", COPY, tmp_path], cwd=ROOT, check=True)
-    subprocess.run([sys.executable, "-c", BUILD, *omitted], cwd=tmp_path, check=True)
+    settings = yaml.safe_load((file := tmp_path / "nbs/_quarto.yml").read_text())
+    settings["project"]["render"] = [f"!{page}" for page in omitted]
+    file.write_text(yaml.safe_dump(settings, sort_keys=False))
+    (tmp_path / "README.md").touch()  # test_readme.py has nbdev write it
+    quarto.find_or_install()
+    activated = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "PYTHONPATH": str(tmp_path)}
+    subprocess.run(["nbdev_docs"], cwd=tmp_path, env=os.environ | activated, check=True)
     site = Site(tmp_path / "_docs", omitted)
     assert len(site.pages) > (45 if omitted else len(guide))
     assert site.problems() == []
+    assert "quarto-sidebar" in site.pages[(site.folder / "start.html").resolve()].anchors
     linked = [target for page in site.pages.values() for target in page.targets]
     assert "../distributed/data_parallel.html#gossipdataparallel" in linked, "nbdev has not linked names in backticks"
     searched = json.loads((site.folder / "search.json").read_text())

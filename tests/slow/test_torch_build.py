@@ -47,9 +47,10 @@ class TorchBuild(unittest.TestCase):
         write_build(top / "pypi", *CUDA13, PINS["cuda-toolkit"])
         write_build(top / "cu126", *CUDA12, "12.6.3")
         write_wheel(top / "pypi", "uv", PINS["uv"])
-        for name in ("nvidia-dali-cuda110", "nvidia-dali-cuda120"):
+        write_wheel(top / "pypi", "decent-dp", PINS["decent-dp"])
+        for name in ("nvidia-dali-cuda110", "nvidia-dali-cuda120", "nvidia-dali-cuda130"):
             write_wheel(top / "pypi", name, PINS.get(name, "2"), files={"nvidia/dali/build": name[-3:]})
-        extras = [f"nvidia-dali-cuda{n}; extra == 'dali-cuda{n}'" for n in (110, 120, 130)]
+        extras = [f"nvidia-dali-cuda{n}; extra == 'dali-cuda{n}'" for n in (110, 120, 130, 990)]
         project = write_wheel(top, "project", "1", ["torch", "torchvision", *extras])
         shutil.copytree(ROOT / ".ci", top / ".ci")
         module = "rscd_nb/distributed/comm/gpu_check.py"
@@ -85,13 +86,14 @@ class TorchBuild(unittest.TestCase):
             self.assertEqual(done.returncode, code, done.stdout)
             return next(self.top.glob(".venv/lib/*/site-packages/nvidia/dali/build")).read_text()
 
+        default = "110" if sys.version_info < (3, 13) else "130"
         self.env["PIP_NO_CACHE_DIR"] = "1"
-        self.assertEqual([build_after("dali-cuda110"), build_after("dali-cuda120")], ["110", "120"])
+        self.assertEqual([build_after("dali-cuda110"), build_after("dali-cuda120")], [default, "120"])
         del self.env["PIP_NO_CACHE_DIR"]
         self.env["PIP_CACHE_DIR"] = "~/project storage"
-        self.assertEqual(build_after("dali-cuda130", code=2), "120")  # no index has it
+        self.assertEqual(build_after("dali-cuda990", code=2), "120")  # no index has it
         self.assertEqual(build_after("dali-cuda110,dali-cuda120", code=2), "120")
-        self.assertEqual(build_after("dali-cuda110"), "110")
+        self.assertEqual(build_after("dali-cuda110"), default)
         self.assertEqual([(self.top / name / "uv").exists() for name in (".cache", "project storage")], [False, True])
 
     def test_life_of_an_environment(self):
@@ -99,6 +101,8 @@ class TorchBuild(unittest.TestCase):
         self.env |= stub_driver(self.top, cuda=12040)
         self.check_make(".venv/installed", CUDA13, "cannot download the cu126 build", **only_pypi)
         self.check_make(".venv/tests", CUDA12, "suits a driver for CUDA 12.4 and compute capability 8.0")
+        (dali,) = self.top.glob(".venv/lib/*/site-packages/nvidia/dali/build")
+        self.assertEqual(dali.read_text(), "110" if sys.version_info < (3, 13) else "120")
         stub_driver(self.top, cuda=0)  # a login node
         self.check_make(update, CUDA12, "without an NVIDIA driver", **only_pypi)
         stub_driver(self.top, cuda=13000, major=7)
