@@ -122,8 +122,9 @@ def commands() -> str:
 def type_of(field: Any) -> str:
     """A field's values, as a table has them."""
     shown = str(field.annotation if hasattr(field.annotation, "__args__") else field.annotation.__name__)
-    if choices := re.fullmatch(r"(typing\.Optional\[)?typing\.Literal\[(.*)\]", shown):
-        return ", ".join(code(word) for word in re.findall(r"'([^']*)'", choices[2])) + " or none" * bool(choices[1])
+    if choices := re.fullmatch(r"(typing\.Optional\[)?typing\.Literal\[(.*)\]( \| None)?", shown):
+        none = " or none" * bool(choices[1] or choices[3])
+        return ", ".join(code(word) for word in re.findall(r"'([^']*)'", choices[2])) + none
     words = ["path" if word.endswith("Path") else word for word in shown.split(" | ")]
     return " or ".join("none" if word == "None" else word + limits(field) for word in words)
 

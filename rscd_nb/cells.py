@@ -9,6 +9,7 @@ __all__ = []
 import ast
 import dis
 import hashlib
+import inspect
 import io
 import linecache
 import os
@@ -20,7 +21,7 @@ from functools import cached_property
 from itertools import pairwise
 from pathlib import Path
 from types import CodeType, FunctionType, ModuleType
-from typing import Any
+from typing import Any, cast
 
 import cloudpickle
 
@@ -121,6 +122,13 @@ def _syntax(code: CodeType) -> str:
     return ""
 
 
+def function_digest(function: FunctionType) -> str:
+    "A digest of a function's own code, without the variables that it uses."
+    from rscd_nb.torch_patches import code_and_globals
+
+    return value_digest(code_and_globals(function)[0], parts_of=_portable_parts)
+
+
 def _portable_parts(value: Any) -> Any:
     "`_parts`, without what depends on the version of Python."
     match value:
@@ -133,6 +141,15 @@ def _portable_parts(value: Any) -> Any:
     return _parts(value)
 
 # %% ../nbs/base/cells.ipynb #ebd06c85
+def annotations_of(kind: type) -> dict[str, Any]:
+    "A class's own annotations. From Python 3.14 on, they may name something that is not defined."
+    if sys.version_info >= (3, 14):
+        from annotationlib import Format
+
+        return inspect.get_annotations(kind, format=Format.FORWARDREF)
+    return inspect.get_annotations(kind)
+
+
 class _Copier(cloudpickle.Pickler):
     "Pickles classes so that loading them makes copies."
 
@@ -141,6 +158,10 @@ class _Copier(cloudpickle.Pickler):
         if not isinstance(obj, type) or reduced is NotImplemented:
             return reduced
         make, args, *rest = reduced
+        if rest and (hints := annotations_of(obj)):  # cloudpickle drops Python 3.14's, and `train.params` needs them
+            plain = {name: hint if isinstance(hint, type) else str(hint) for name, hint in hints.items()}
+            members, _ = cast(tuple[dict, dict], rest[0])
+            members.setdefault("__annotations__", plain)
         return make, tuple(None if isinstance(a, str) and re.fullmatch("[0-9a-f]{32}", a) else a for a in args), *rest
 
 

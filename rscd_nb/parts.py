@@ -15,6 +15,7 @@ from functools import partial, partialmethod
 from pathlib import Path
 from typing import Any
 
+from .cells import annotations_of
 from .config import PARTS, Config, DataConfig, TrainConfig
 from .core import UserError, find, is_installed, package_of
 from .exports import is_added
@@ -65,7 +66,7 @@ def _attributes(part: Any) -> dict[str, Any]:
     classes = [part, *(base for base in part.__mro__[1:] if not _is_from_library(base))]
     constructors = [vars(kind).get("__init__") for kind in classes]
     overwritten = _accessed(constructors, "STORE_ATTR") - _accessed(constructors, "LOAD_ATTR")
-    types = {name: hint for kind in classes for name, hint in inspect.get_annotations(kind).items()}
+    types = {name: hint for kind in classes for name, hint in annotations_of(kind).items()}
     assigned = _accessed((member for kind in part.__mro__ for member in vars(kind).values()), "STORE_ATTR")
     read = _accessed((member for kind in classes for member in vars(kind).values()), "LOAD_ATTR")
     required = {name for name in read - assigned if types.get(name) in (float, int, bool, str)}

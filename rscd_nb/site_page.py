@@ -17,7 +17,7 @@ class SitePage:
     def __init__(self, nb: Any) -> None:
         self.nb = nb
 
-    def begin(self) -> None:
+    def end(self) -> None:
         "Replace the notebook's cells."
         from nbdev.config import get_config
 

@@ -356,7 +356,7 @@ def set_received_sigterm(trainer: Any) -> None:
 # %% ../nbs/base/torch_patches.ipynb #bda74a75
 def can_fork_forkserver() -> bool:
     "Tell whether there is no forkserver yet, and `fork_forkserver` knows this Python."
-    return sys.version_info < (3, 14) and vars(forkserver)["_forkserver"]._forkserver_pid is None
+    return sys.version_info < (3, 15) and vars(forkserver)["_forkserver"]._forkserver_pid is None
 
 
 def fork_forkserver(
@@ -372,8 +372,9 @@ def fork_forkserver(
         try:
             prepare()
             vars(forkserver)["_forkserver"]._lock = threading.Lock()  # the one that this thread holds stays held
-            listener, alive = fds
-            forkserver.main(listener, alive, [])
+            listener, alive, *key = fds  # Python 3.14 adds a pipe with the key that clients must know
+            options: dict[str, Any] = {"authkey_r": key[0]} if key else {}
+            forkserver.main(listener, alive, [], **options)
         finally:
             os._exit(0)
 

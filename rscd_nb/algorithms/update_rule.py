@@ -8,7 +8,6 @@ __all__ = ['UpdateRule']
 # %% ../../nbs/algorithms/update_rule.ipynb #b6ca5383
 from collections.abc import Mapping
 from functools import cached_property
-from inspect import get_annotations
 from typing import ClassVar
 
 from torch import Tensor
@@ -16,6 +15,7 @@ from torch.optim import Optimizer
 
 from .rule_usage import OPTIMIZER_KEYS, SCHEDULE_KEYS
 from .rule_worker import Handle, RuleWorker
+from ..cells import annotations_of
 from ..config import TrainConfig
 from ..core import UserError
 
@@ -39,7 +39,7 @@ class UpdateRule:
 
     def __init_subclass__(cls) -> None:
         values = [name for name, value in vars(cls).items() if not hasattr(value, "__get__")]
-        _refuse_reserved(cls, *values, *get_annotations(cls))
+        _refuse_reserved(cls, *values, *annotations_of(cls))
 
     def __setattr__(self, name: str, value: object) -> None:
         _refuse_reserved(type(self), name)

@@ -55,7 +55,7 @@ class _KeptWorkers:
     def __init__(self, images: RoadImages, batches: list[list[int]], threads: int):
         self.mean, self.std = (torch.tensor(x).mul(255).view(1, 3, 1, 1) for x in (MEAN, STD))
         keys = [[(p, 0) for p in batch] for batch in batches]
-        self.loader = DataLoader(images, batch_sampler=keys, num_workers=threads, collate_fn=collate, persistent_workers=True, prefetch_factor=4)
+        self.loader = DataLoader(images, batch_sampler=keys, num_workers=threads, collate_fn=collate, persistent_workers=True, prefetch_factor=4, multiprocessing_context="fork")
 
     def epoch(self, epoch: int = 0):
         for batch in self.loader:

@@ -21,7 +21,7 @@ from dataclasses import dataclass, field, replace
 from functools import cache
 from importlib import import_module
 from itertools import islice
-from multiprocessing import set_forkserver_preload
+from multiprocessing import get_start_method, set_forkserver_preload
 from pathlib import Path
 
 import numpy as np
@@ -300,7 +300,7 @@ class TorchvisionLoader(Loader):
 
     def __init__(self, *args, **kwargs):
         super().__init__(*args, **kwargs)
-        self.start = "forkserver" if self.device.type == "cuda" else None  # how those processes start; None: as Python has it
+        self.start = "forkserver" if self.device.type == "cuda" else None  # how those processes start; None: by fork, unless the program has chosen spawn
 
     def _ready(self) -> RoadImages:
         "Do once what each process would do, and give what they are sent."
@@ -319,7 +319,7 @@ class TorchvisionLoader(Loader):
         loader = DataLoader(
             self._ready(), batch_sampler=self.keys(epoch, first), num_workers=self.threads, collate_fn=collate, pin_memory=self.device.type == "cuda",
             worker_init_fn=_obey, generator=torch.Generator(),  # from the global one it would draw a number, and an epoch begun twice would draw two
-            multiprocessing_context=self.start if self.threads else None,
+            multiprocessing_context=(self.start or ("spawn" if get_start_method(allow_none=True) == "spawn" else "fork")) if self.threads else None,
         )  # fmt: skip
         with main_not_imported(type(self.images)):
             return iter(loader)
