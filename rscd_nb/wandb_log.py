@@ -10,9 +10,11 @@ import os
 import re
 import shlex
 import shutil
+import signal
 import ssl
 import threading
 import time
+import traceback
 import urllib.error
 import urllib.request
 from asyncio import CancelledError
@@ -27,6 +29,7 @@ from loguru import logger
 
 from .config import Config
 from .core import read_json, read_jsonl, write_atomic
+from .signals import StopAsked
 from .storage import best_effort, exists, read_bytes
 from .torch_patches import forget_wandb_run
 from .wandb_sweep import warn_of_unused_values
@@ -92,6 +95,14 @@ def _sync_command(run: "Run", *options: str) -> str:
 # %% ../nbs/base/wandb_log.ipynb #4586c4a3
 UPLOAD = 20  # seconds that an attempt waits at its end for the server to take the rest
 _ERRORS = (Exception, SystemExit, CancelledError)  # wandb exits or cancels its requests if its service has failed
+
+
+def _raise_if_signaled(error: BaseException) -> None:
+    "Pass on an exit that is not wandb's, but that of a signal handler which interrupted it."
+    handlers = {getattr(signal.getsignal(number), "__name__", "") for number in signal.valid_signals()}
+    is_handlers = any(frame.name in handlers for frame in traceback.extract_tb(error.__traceback__))
+    if isinstance(error, StopAsked) or (isinstance(error, SystemExit) and is_handlers):
+        raise error
 
 
 def _end_service() -> None:
@@ -184,6 +195,7 @@ def open_run(
     try:
         return _connect(cfg, run_dir, git_commit=commit, **settings) if cfg.train.wandb else None
     except _ERRORS as error:
+        _raise_if_signaled(error)
         logger.log(level, f"wandb failed to start and is disabled: {_redacted(error)}")
         return None
 
@@ -303,6 +315,7 @@ class WandbLog:
         try:
             yield
         except _ERRORS as error:
+            _raise_if_signaled(error)
             self._has_warned = True
             logger.warning(f"wandb stopped working, and gets the rest when the run resumes or ends: {_redacted(error)}")
             self._rows = None
@@ -343,6 +356,7 @@ def replay_to_wandb(cfg: Config, run_dir: Path, before: float = 0, level: str = 
             marker.unlink(missing_ok=True)
             return
     except _ERRORS as error:
+        _raise_if_signaled(error)
         why = f" ({_redacted(error)})"
         _end_service()
     logger.log(level, f"wandb lacks some metrics of {run_dir}{why}; run the same command again to upload them")

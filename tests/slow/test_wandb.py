@@ -4,6 +4,7 @@ import os
 import re
 import shlex
 import shutil
+import signal
 import subprocess
 import sys
 from asyncio import CancelledError
@@ -23,6 +24,7 @@ from rscd_nb import wandb_log
 from rscd_nb.config import Config, load_config
 from rscd_nb.core import Stopped, read_jsonl
 from rscd_nb.jobs.slurmlab import slurm_lab
+from rscd_nb.launcher.agent import signal_handlers
 from rscd_nb.training.track import start_wandb
 from rscd_nb.training.train import train
 from rscd_nb.training.trainer import Trainer
@@ -100,6 +102,15 @@ def test_any_error_is_one_warning(member: str, error: type[BaseException]) -> No
         fit()
     assert (RUN / "record.json").exists()
     assert len(re.findall(r"WARNING.*wandb", log())) == 1, log()
+
+
+def test_exit_of_a_signal_handler_is_not_wandbs_error() -> None:
+    with (
+        signal_handlers({signal.SIGUSR2: lambda *_: sys.exit(3)}),
+        patch("wandb.init", side_effect=lambda **_: signal.raise_signal(signal.SIGUSR2)),
+        pytest.raises(SystemExit),
+    ):
+        fit()
 
 
 def test_outage_until_the_end(server: WandbServer) -> None:
