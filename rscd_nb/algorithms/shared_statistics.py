@@ -34,15 +34,28 @@ def batch_norms(model: nn.Module) -> list[Any]:
     return [layer for layer in model.modules() if isinstance(layer, _BatchNorm)]
 
 
+def _by_mode(forward: Callable[[Any, Tensor], Tensor], layer: Any) -> Callable[[Tensor], Tensor]:
+    return lambda x: (forward if layer.training else type(layer).forward)(layer, x)
+
+
 @contextmanager
 def _training_with(layers: Sequence[Any], forward: Callable[[Any, Tensor], Tensor]) -> Generator[None]:
     "Replace the forward pass that these layers have in training mode."
-    for layer in layers:
-        layer.forward = lambda x, layer=layer: (forward if layer.training else type(layer).forward)(layer, x)
+    replacements = {layer: _by_mode(forward, layer) for layer in layers}
+    for layer, replacement in replacements.items():
+        layer.forward = replacement
     try:
         yield
-    finally:
-        for layer in layers:
+    finally:  # of an interrupted run, this may come when a later run has the layers
+        for layer, replacement in replacements.items():
+            if layer.forward is replacement:
+                del layer.forward
+
+
+def unsynchronize(model: nn.Module) -> None:
+    "Restore the layers that an unfinished run has left synchronized."
+    for layer in batch_norms(model):
+        if getattr(layer.forward, "__module__", "") == __name__:
             del layer.forward
 
 # %% ../../nbs/algorithms/shared_statistics.ipynb #8a78354e

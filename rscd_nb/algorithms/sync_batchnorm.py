@@ -8,12 +8,19 @@ __all__ = []
 # %% ../../nbs/algorithms/sync_batchnorm.ipynb #0f8d5861
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import cached_property, lru_cache
 from typing import Any
 
 import torch
 from torch import Tensor
 from torch.autograd.function import once_differentiable
-from torch.nn.functional import batch_norm
+
+# %% ../../nbs/algorithms/sync_batchnorm.ipynb #7d0ff368
+@lru_cache(1024)
+def _constant(device: torch.device, dtype: torch.dtype, *values: float) -> Tensor:
+    "A column of values, or a single value of shape (1,). Creating it does not wait for the device."
+    rows = [torch.full([1], value, dtype=dtype, device=device) for value in values]
+    return torch.stack(rows) if len(rows) > 1 else rows[0]
 
 # %% ../../nbs/algorithms/sync_batchnorm.ipynb #f5f5d46d
 @dataclass
@@ -25,17 +32,25 @@ class Pool:
     loss_scale: float = 1.0  # the backward pass differentiates this multiple of the group's loss
     add_up: Callable[[Tensor], object] = lambda _: None  # sums a tensor over the group's processes, in place
 
-    def statistics(self, x: Tensor, like: Tensor) -> tuple[Tensor, Tensor]:
-        "The group's mean and variance, in the shape and dtype of `like`."
-        total, unused = like.new_zeros(2, len(like), dtype=torch.float64), like.new_zeros(2, len(like))
-        for share, part in zip(self.shares, x.tensor_split(len(self.shares))):
-            moments = torch.stack(torch.batch_norm_update_stats(part, unused[0], unused[1], 0)).double()
-            moments[1].addcmul_(moments[0], moments[0])
-            total.add_(moments, alpha=share)
+    def parts(self, x: Tensor) -> Sequence[Tensor]:
+        "Each worker's part of a batch."
+        return x.tensor_split(len(self.shares)) if len(self.shares) > 1 else [x]
+
+    def statistics(self, x: Tensor, like: Tensor, eps: float) -> tuple[Tensor, ...]:
+        "The group's mean, and its variance plus `eps`, in the shape and dtype of `like`."
+        result, terms = like.new_empty(2, like.numel()), []
+        rows = result.unbind()
+        for share, part in zip(self.shares, self.parts(x)):
+            moments = torch.batch_norm_update_stats(part, rows[0], rows[1], 0)  # the rows only select the dtype
+            terms.append(total := torch.stack(moments) * _constant(x.device, torch.float64, share))
+            mean, square = total.unbind()
+            square.addcmul_(mean, mean, value=1 / share)
+        for term in terms[:-1]:
+            total += term
         self.add_up(total)
-        total[1].addcmul_(total[0], total[0], value=-1).clamp_(min=0)
-        mean, variance = total.to(like.dtype)
-        return mean, variance
+        square.addcmul_(mean, mean, value=1e-14 - 1)  # so that rounding cannot make the variance negative
+        torch.add(total, _constant(x.device, torch.float64, 0, eps), out=result)
+        return rows
 
 # %% ../../nbs/algorithms/sync_batchnorm.ipynb #38b21303
 @dataclass
@@ -44,30 +59,46 @@ class Correction:
 
     values: Tensor  # s, r and b
     sums: Tensor  # of the machine's m, v, p and q in this step
-    counts: Tensor
+    counts: Tensor  # of forward and of backward passes
 
     @classmethod
     def neutral(cls, channels: int, device: torch.device) -> "Correction":
-        values, sums, counts = (torch.zeros(4, channels, device=device) for _ in range(3))
+        values, sums, counts = (torch.zeros(rows, channels, device=device) for rows in (4, 4, 2))
         values[1].fill_(1)
         return cls(values, sums, counts)
 
     def __getitem__(self, index: Any) -> "Correction":
-        return Correction(*(tensor[index] for tensor in vars(self).values()))
+        return Correction(self.values[index], self.sums[index], self.counts[index])
 
-    def observe(self, rows: slice, values: Tensor) -> None:
-        self.sums[rows].add_(values)
-        self.counts[rows].add_(1)
+    @cached_property
+    def terms(self) -> tuple[Tensor, Tensor, Tensor]:
+        "s, r and b, as views."
+        return self.values[0], self.values[1], self.values[2:]
+
+    @cached_property
+    def _totals(self) -> list[list[Tensor]]:
+        return [[*sums, count] for sums, count in zip(self.sums.chunk(2), self.counts)]
+
+    @cached_property
+    def _ones(self) -> Tensor:
+        return torch.ones_like(self.counts[0])
+
+    def observe(self, pair: Sequence[Tensor], is_backward: bool) -> None:
+        "Add m and v, or p and q, and count the pass."
+        torch._foreach_add_(self._totals[is_backward], [*pair, self._ones])
+
+    def _means(self) -> Tensor:
+        return (self.sums.unflatten(0, (2, 2)) / self.counts[:, None]).flatten(0, 1)
 
     def message(self) -> Tensor:
         "This step's m, v + m², p and q, which are averaged over the machines."
-        message = self.sums / self.counts
+        message = self._means()
         message[1].addcmul_(message[0], message[0])
         return message
 
     def update(self, average: Tensor, share: float) -> None:
         "End a step, given the average message and this machine's share in it. Values that overflowed are skipped."
-        own = self.sums / self.counts
+        own = self._means()
         variance = torch.maximum(average[1] - average[0].square(), share * own[1])  # rounding could undercut this bound
         new = own - average
         new[0], new[1] = new[0] * variance.rsqrt(), own[1] / variance
@@ -80,52 +111,59 @@ _TINY = 1e-30  # the variance includes the layer's eps, but torch requires a pos
 _aten: Any = torch.ops.aten
 
 
+def _affine(x: Tensor, mean: Tensor, variance: Tensor, weight: Tensor, bias: Tensor) -> Tensor:
+    return torch.batch_norm(x, weight, bias, mean, variance, False, 0, _TINY, torch.backends.cudnn.enabled)
+
+
 class _Normalize(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, *inputs: Any) -> Tensor:
-        x, weight, bias, mean, variance, ctx.pool, ctx.correction = inputs
-        ctx.save_for_backward(x, weight, mean, variance)
-        return batch_norm(x, mean, variance, weight, bias, eps=_TINY)
+        x, weight, bias, ctx.statistics, ctx.pool, ctx.correction = inputs
+        mean, variance, _ = ctx.statistics
+        ctx.save_for_backward(x, weight)
+        return _affine(x, mean, variance, weight, bias)
 
     @staticmethod
     @once_differentiable
     def backward(ctx: Any, *deltas: Tensor) -> tuple[Tensor | None, ...]:
-        (x, weight, mean, variance), pool = ctx.saved_tensors, ctx.pool
-        inverse = variance.rsqrt()
-        dx, d_weight, d_bias = _aten.native_batch_norm_backward(
-            deltas[0], x, weight, mean, variance, mean, inverse, False, _TINY, [True] * 3
+        (x, weight), (mean, variance, inverse), pool = ctx.saved_tensors, ctx.statistics, ctx.pool
+        _, d_weight, d_bias = _aten.native_batch_norm_backward.default(
+            deltas[0], x, weight, mean, variance, mean, inverse, False, _TINY, [False, True, True]
         )
         pool.add_up(sums := torch.stack([d_bias, d_weight]).div_(pool.loss_scale))
         if ctx.correction:
-            ctx.correction.observe(slice(2, 4), sums)
-            sums -= ctx.correction.values[2:]
-        sums *= weight * inverse
-        for share, part, d_part in zip(pool.shares, *(t.tensor_split(len(pool.shares)) for t in (x, dx))):
-            p, q = sums * (pool.loss_scale * share * len(weight) / part.numel())
-            d_part -= batch_norm(part, mean, variance, q, p, eps=_TINY)
-        return dx, d_weight, d_bias, None, None, None, None
+            ctx.correction.observe(sums.unbind(), is_backward=True)
+            sums -= ctx.correction.terms[2]
+        scale, zero, small = weight * inverse, _constant(x.device, sums.dtype, 0), []
+        for share, part in zip(pool.shares, pool.parts(x)):
+            p, q = zero.addcmul(sums, scale, value=-pool.loss_scale * share * weight.numel() / part.numel()).unbind()
+            small.append(_affine(part, mean, variance, q, p))
+        dx = torch.cat(small) if len(small) > 1 else small[0]
+        return dx.addcmul_(deltas[0], scale.view(-1, *[1] * (x.ndim - 2))), d_weight, d_bias, None, None, None
 
 # %% ../../nbs/algorithms/sync_batchnorm.ipynb #f52ab37d
 def _track(layer: Any, mean: Tensor, variance: Tensor, count: float) -> None:
-    "Update a layer's running statistics as torch does."
-    layer.num_batches_tracked.add_(1)
-    momentum = 1 / layer.num_batches_tracked.to(mean.dtype) if layer.momentum is None else layer.momentum
-    layer.running_mean.lerp_(mean, momentum)
-    layer.running_var.lerp_(variance * (count / max(count - 1, 1)), momentum)
+    "Update a layer's running statistics as torch does. `variance` includes the layer's eps."
+    bessel, batches = count / max(count - 1, 1), layer.num_batches_tracked.add_(1)
+    unbiased = _constant(mean.device, mean.dtype, -bessel * layer.eps).add(variance, alpha=bessel)
+    momentum: Any = [1 / batches.to(mean.dtype)] * 2 if layer.momentum is None else layer.momentum
+    torch._foreach_lerp_([layer.running_mean, layer.running_var], [mean, unbiased], momentum)
 
 
 def sync_batch_norm(layer: Any, x: Tensor, pool: Pool, correction: Correction | None = None) -> Tensor:
     "The training pass of a BatchNorm layer, with the statistics of a group."
-    dtype = torch.promote_types(x.dtype, torch.float32)
-    weight = x.new_ones(x.shape[1], dtype=dtype) if layer.weight is None else layer.weight
-    bias = torch.zeros_like(weight) if layer.bias is None else layer.bias
-    with torch.no_grad():
-        mean, variance = pool.statistics(x, weight)
-        variance = variance + layer.eps
-        if correction:
-            correction.observe(slice(0, 2), torch.stack([mean, variance]))
-            variance = variance / correction.values[1]
-            mean = mean - correction.values[0] * variance.sqrt()
-        if layer.track_running_stats:
-            _track(layer, mean, variance - layer.eps, x.numel() / len(weight) / pool.batch_fraction)
-    return _Normalize.apply(x, weight, bias, mean, variance, pool, correction)
+    if (weight := layer.weight) is None:
+        weight = x.new_ones(x.shape[1], dtype=torch.promote_types(x.dtype, torch.float32))
+    if (bias := layer.bias) is None:
+        bias = torch.zeros_like(weight)
+    mean, variance = pool.statistics(x.detach(), weight, layer.eps)
+    if correction:
+        correction.observe((mean, variance), is_backward=False)
+        shift, ratio, _ = correction.terms
+        inverse = variance.div_(ratio).rsqrt()
+        mean.addcdiv_(shift, inverse, value=-1)
+    else:
+        inverse = variance.rsqrt()
+    if layer.track_running_stats:
+        _track(layer, mean, variance, x.numel() / weight.numel() / pool.batch_fraction)
+    return _Normalize.apply(x, weight, bias, (mean, variance, inverse), pool, correction)

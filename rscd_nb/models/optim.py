@@ -56,7 +56,7 @@ class SharedAdam(torch.optim.Optimizer):
         p: Tensor,  # a parameter
     ) -> list[Tensor]:  # of a matrix, of its rows and of its columns
         "Mean squares of the gradient."
-        return [self.state[p][name] for name in ("rows", "columns", "squares") if name in self.state[p]]
+        return _factors(self.state[p])
 
     def shared(
         self,
@@ -72,42 +72,57 @@ class SharedAdam(torch.optim.Optimizer):
     ) -> None:
         "Update the parameters that have a gradient."
         for group in self.param_groups:
-            for p in group["params"]:
-                if p.grad is not None:
-                    self._step(group, p, self.state[p])
+            if params := [p for p in group["params"] if p.grad is not None]:
+                self._step(group, params, [self.state[p] for p in params])
 
-    def _step(self, group: dict, p: Tensor, state: dict) -> None:
-        (b1, b2), lr, decay, gradient = group["betas"], group["lr"], group["weight_decay"], p.grad
-        if (updated := state.pop("updated", None)) is not None:  # since then the weights were mixed
-            state["exp_avg"].sub_((p - updated).mul_(self._below(group, p)).div_(state["length"]))
+    def _step(self, group: dict, params: list[Tensor], states: list[dict]) -> None:
+        (b1, b2), lr, decay = group["betas"], group["lr"], group["weight_decay"]
+        gradients, firsts = [p.grad for p in params], [state["exp_avg"] for state in states]
+        for p, state in zip(params, states):
+            if (updated := state.pop("updated", None)) is not None:  # since then the weights were mixed
+                state["exp_avg"].sub_((p - updated).mul_(_denominators(group, [state])[0]).div_(state["length"]))
+            state["step"] += 1
         if decay and self.decoupled:
-            p.mul_(1 - lr * decay)
+            torch._foreach_mul_(params, 1 - lr * decay)
         elif decay:
-            gradient = gradient.add(p, alpha=decay)
-        state["step"] += 1
-        state["exp_avg"].lerp_(gradient, 1 - b1)
-        for mine, new in zip(self.squares(p), self._seen(p, gradient, state)):
-            mine.lerp_(new, 1 - b2)
-        length = lr / (1 - b1 ** state["step"])
+            gradients = torch._foreach_add(gradients, params, alpha=decay)
+        torch._foreach_lerp_(firsts, gradients, 1 - b1)
+        torch._foreach_lerp_([t for state in states for t in _factors(state)], self._seen(params, gradients), 1 - b2)
+        denominators, lengths = _denominators(group, states), [lr / (1 - b1 ** state["step"]) for state in states]
         if not self.mixed:
-            below = self._below(group, p)
-            if self.longest:
-                limit = self.longest * (1 - b1 ** state["step"]) * p.numel() ** 0.5
+            for state, below in zip(states, denominators) if self.longest else ():
+                limit = self.longest * (1 - b1 ** state["step"]) * below.numel() ** 0.5
                 below *= (torch.linalg.vector_norm(state["exp_avg"] / below) / limit).clamp(min=1)
-            p.addcdiv_(state["exp_avg"], below, value=-length)
+            torch._foreach_addcdiv_(params, firsts, denominators, [-length for length in lengths])
         elif lr:  # without a step, mixing tells nothing of it
-            update = state["exp_avg"] / self._below(group, p)
-            state["length"] = length / (update.square().mean().sqrt() * (length / lr)).clamp(min=1)
-            state["updated"] = p.sub_(update * state["length"]).detach().clone()
+            for p, state, update, length in zip(params, states, torch._foreach_div(firsts, denominators), lengths):
+                state["length"] = length / (update.square().mean().sqrt() * (length / lr)).clamp(min=1)
+                state["updated"] = p.sub_(update * state["length"]).detach().clone()
 
-    def _below(self, group: dict, p: Tensor) -> Tensor:
-        "What the first moment is divided by."
-        second = _second_moment(*self.squares(p))
-        return second.div(1 - group["betas"][1] ** self.state[p]["step"]).sqrt_().add_(group["eps"])
-
-    def _seen(self, p: Tensor, gradient: Tensor, state: dict) -> list[Tensor]:
+    def _seen(self, params: list[Tensor], gradients: list[Tensor]) -> list[Tensor]:
         "Mean squares that this step adds to those remembered."
-        return _mean_squares(gradient)
+        return [t for square in torch._foreach_mul(gradients, gradients) for t in _means(square)]
+
+# %% ../../nbs/models/21_optim.ipynb #d913fdf4
+def _factors(state: dict) -> list[Tensor]:
+    return [state["rows"], state["columns"]] if "rows" in state else [state["squares"]]
+
+
+def _denominators(group: dict, states: list[dict]) -> list[Tensor]:
+    "What the first moments are divided by. The roots are taken of the factors, which are small."
+    roots = list(torch._foreach_sqrt([_factors(state)[0] for state in states]))
+    scales = [(1 - group["betas"][1] ** state["step"]) ** -0.5 for state in states]
+    if matrices := [k for k, state in enumerate(states) if "rows" in state]:
+        columns = torch._foreach_sqrt([states[k]["columns"] for k in matrices])
+        norms = torch._foreach_norm([roots[k] for k in matrices])
+        torch._foreach_clamp_min_(norms, [max(1e-15, torch.finfo(norm.dtype).tiny) for norm in norms])
+        for k, norm in zip(matrices, norms):
+            scales[k] *= roots[k].div_(norm).numel() ** 0.5
+    torch._foreach_mul_(roots, scales)
+    for k, column in zip(matrices, columns) if matrices else ():
+        roots[k] = torch.mul(roots[k], column, out=torch.empty_like(states[k]["exp_avg"]))
+    torch._foreach_add_(roots, group["eps"])
+    return roots
 
 
 def _inner(p: Tensor) -> list[int]:
@@ -127,15 +142,13 @@ def _shaped(rows: Tensor, columns: Tensor, p: Tensor) -> list[Tensor]:  # (rows,
     return [rows.view([-1] + [1] * (p.ndim - 1)), lying.permute([order.index(d) for d in range(p.ndim)])]
 
 
-def _mean_squares(p: Tensor) -> list[Tensor]:  # of a matrix, of rows and of columns; of a vector, all squares
+def _means(p: Tensor) -> list[Tensor]:  # of a matrix, of rows and of columns; a vector as it is
     if p.ndim < 2:
-        return [p.square()]
-    square = _matrix(p).square()
-    return _shaped(square.mean(1), square.mean(0), p)
-
-
-def _second_moment(rows: Tensor, columns: Tensor | None = None) -> Tensor:
-    return rows if columns is None else rows * (columns / rows.mean().clamp_min(1e-30))
+        return [p]
+    if p.is_contiguous():  # needs no views
+        return [p.mean(tuple(range(1, p.ndim)), keepdim=True), p.mean(0, keepdim=True)]
+    matrix = _matrix(p)
+    return _shaped(matrix.mean(1), matrix.mean(0), p)
 
 # %% ../../nbs/models/21_optim.ipynb #8d20f3b4
 class SketchedAdam(SharedAdam):
@@ -166,9 +179,12 @@ class SketchedAdam(SharedAdam):
             p.grad = torch.zeros_like(p) if p.grad is None else p.grad
         super().step()
 
-    def _seen(self, p, gradient, state):
+    def _seen(self, params, gradients):
+        return [t for p, gradient in zip(params, gradients) for t in self._renew(p, gradient, self.state[p])]
+
+    def _renew(self, p: Tensor, gradient: Tensor, state: dict) -> list[Tensor]:
         # The worker's own mean squares where the last sketch is empty: at the first step, and after steps in which a part had no turn.
-        seen = [torch.where(sketch != 0, sketch.square(), own) for sketch, own in zip(state["sketches"], _mean_squares(gradient))]
+        seen = [torch.where(sketch != 0, sketch.square(), own) for sketch, own in zip(state["sketches"], _means(gradient.square()))]
         for sketch, new in zip(state["sketches"], self._sketch(p, gradient, state["step"])):
             sketch.copy_(new)
         return seen

@@ -22,7 +22,7 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_leaves, tree_map_only
 
 from ...core import UserError
-from ..comm.devices import has_graphs
+from ..comm.devices import copy_each, has_graphs
 from ..comm.transport import Exchange, MemoryExchange, Pending
 from rscd_nb.distributed.compression import (
     Bf16,
@@ -227,12 +227,15 @@ class SharedMoment:
         if not (pending := self.pending):
             return
         pending.wait()
-        flat = torch.cat([t.flatten() for t in self.shared])
+        shared = self.shared
+        flat = torch.cat([t.flatten() for t in shared])
         before = flat.clone()
         self._wire.mix(flat, pending.messages, [], pending.group.index(rank))
         flat = before.lerp(flat, step)
-        for t, mean in zip(self.shared, flat.split([t.numel() for t in self.shared])):
-            t.copy_(mean.view_as(t))
+        means = [mean.view_as(t) for t, mean in zip(shared, flat.split([t.numel() for t in shared]))]
+        for is_plain in (True, False):  # one tensor with other strides would cost a kernel for each in its list
+            alike = [k for k, t in enumerate(shared) if t.is_contiguous() == is_plain]
+            copy_each([shared[k] for k in alike], [means[k] for k in alike])
         self.pending = None
 
 # %% ../../../nbs/distributed/replica/bucket.ipynb #5dfbf7e2
