@@ -8,6 +8,7 @@ __all__ = []
 # %% ../../nbs/algorithms/rule_gradient.ipynb #5a70cd07
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
+from copy import deepcopy
 from dataclasses import dataclass
 from typing import Any
 
@@ -81,14 +82,15 @@ class BatchReplay:
         self._weights.prepare_forward()
         if not self._passes:
             self._buffers = _copies({m: m._buffers for m in self._layers if not isinstance(m, _NormBase)})
-        self._passes.append(this := _Pass(images, get_random_state(self._weights.x.device)))
+        self._passes.append(this := _Pass(images.detach().clone(), get_random_state(self._weights.x.device)))
         this.logits = forward(images)
         return this.logits
 
     def _loss(self, logits: Tensor, labels: Tensor, *more: Any, **options: Any) -> Tensor:
+        given = labels.detach().clone() if isinstance(labels, Tensor) else labels
         loss = self._criterion(logits, labels, *more, **options)
         if self._passes and logits is self._passes[-1].logits and not (more or options):
-            self._passes[-1].labels, self._passes[-1].loss = labels, loss
+            self._passes[-1].labels, self._passes[-1].loss = given, loss
         return loss
 
     def note_backward(self, loss: Tensor) -> None:
@@ -121,9 +123,9 @@ class BatchReplay:
             for one in self._passes:
                 set_random_state(one.random_state, x.device)
                 with autocast(x.device, self._precision):
-                    logits = self._model(one.images).float()
+                    logits = self._model(one.images.clone()).float()
                 assert one.labels is not None
-                (self._criterion(logits, one.labels) / len(self._passes) * scale).backward()
+                (self._criterion(logits, deepcopy(one.labels)) / len(self._passes) * scale).backward()
         g = self._weights.take_gradient()
         self._weights.assign(self._weights.x)
         return g

@@ -36,8 +36,9 @@ def warm_up(cfg: TrainConfig, n_classes: int, batch_size: int, device: torch.dev
     "Do the one-time work of a worker's first step. Its model and its random state stay unchanged."
     if device.type == "cpu":
         _load_cpu_kernels(cfg)
+    images = max(batch_size // cfg.accumulate, 2 if cfg.sync_bn else 1)  # this model's BatchNorm is not synchronized
     with fork_random_state(device=device), suppress(torch.OutOfMemoryError):  # a second model may not fit
-        model, inputs = make_model(cfg, n_classes).to(device), empty_batch(cfg, batch_size // cfg.accumulate, device)
+        model, inputs = make_model(cfg, n_classes).to(device), empty_batch(cfg, images, device)
         with autocast(device, cfg.precision):
             logits = model(inputs.to(memory_format=torch.channels_last) if inputs.ndim == 4 else inputs)
         logits.sum().backward()

@@ -84,7 +84,8 @@ def step_seconds(
     dtype = torch.float16 if cfg.precision == "fp16" else torch.bfloat16
     times: list[float] = []
     try:
-        batch = torch.randn(images // cfg.accumulate, 3, cfg.crop, cfg.crop, device=device)
+        least = 2 if cfg.sync_bn else 1  # this model's BatchNorm is not synchronized
+        batch = torch.randn(max(least, images // cfg.accumulate), 3, cfg.crop, cfg.crop, device=device)
         labels = torch.zeros(len(batch), dtype=torch.long, device=device)
         while len(times) < 50 and sum(times[1:]) < budget:
             if device.type == "cpu" and sum(times) > 3 * budget:  # a long step says enough by itself

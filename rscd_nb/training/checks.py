@@ -18,7 +18,6 @@ from pathlib import Path
 import numpy as np
 import torch
 import torch.distributed as dist
-from ..dependencies import require_decent_dp
 from torch import Tensor, nn
 
 from ..algorithms.optimizer_probes import check_arrangement, suit_format_to_optimizer
@@ -33,6 +32,7 @@ from ..data.loader import loader_class, reshuffles, steps_per_epoch
 from ..data.memory import check_images_fit, memory_for
 from ..data.pipeline import partition, read_dataset
 from ..data.preload import preload
+from ..dependencies import require_decent_dp
 from ..distributed.comm.process_group import gather, pick_device
 from ..edits import edit_error, is_edited
 from ..models.custom import check_loss, check_optimizer
@@ -217,7 +217,9 @@ def plan(
     paths = {"paths": data.train.paths} if is_own(cfg.data.partition) else {}  # an edited `partition` may not take them
     shards = partition(data.train.labels, world_size, cfg.data, **paths)
     steps = steps_per_epoch(len(data.train), t.batch_size, 1 if allows_uneven_batches(t) else world_size)
-    check_shapes(t, len(data.classes), t.batch_size // world_size // t.accumulate * t.accumulate)
+    sharing = world_size if t.sync_bn == "all" else t.workers_per_node or processes_per_node
+    least = 2 if t.sync_bn and sharing > 1 else 1  # images that a BatchNorm layer sees
+    check_shapes(t, len(data.classes), max(least, t.batch_size // world_size // t.accumulate) * t.accumulate)
     _try_custom_parts(t, data, shards)
     if not trained_on:  # a run that has begun may finish
         _check_model_in_strategy(t, len(data.classes), world_size, t.simulate or processes_per_node)

@@ -14,6 +14,7 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
+from loguru import logger
 from torch import Tensor, nn
 from torch.nn import functional as F
 
@@ -38,6 +39,15 @@ def _content(features: Tensor, most: int = 256) -> Tensor:  # (B, ..., D) -> (B,
 
 
 @contextmanager
+def _optional() -> Generator[None]:
+    "Log an error instead of raising it: a model is usable without the outlier test."
+    try:
+        yield
+    except Exception as error:  # whatever a custom model's shapes lead to
+        logger.debug(f"the outlier test is skipped: {error!r}")
+
+
+@contextmanager
 def traits_of(
     model: nn.Module,  # a classifier that is called meanwhile
     n_classes: int,  # its outputs
@@ -55,9 +65,11 @@ def traits_of(
     def keep(_: nn.Module, inputs: tuple[Tensor, ...], logits: Tensor) -> None:
         if get_ident() != mine:
             return
-        features = seen[-1] if seen else logits  # a model may end otherwise
+        with _optional():
+            has_rows = seen and seen[-1].ndim > 1 and len(seen[-1]) == len(logits)  # not with several views or crops
+            features = seen[-1] if has_rows else logits
+            found.append({"light": _light(inputs[0]), "content": _content(features), "class": logits.argmax(1)})
         seen.clear()
-        found.append({"light": _light(inputs[0]), "content": _content(features), "class": logits.argmax(1)})
 
     hooks = [layer.register_forward_pre_hook(look) for layer in layers[-1:]]
     hooks.append(model.register_forward_hook(keep))
@@ -116,7 +128,8 @@ def is_outlier(
     traits: dict[str, Tensor],  # of a batch
 ) -> Tensor:  # (B,) bool
     "Tell which photographs are farther from all classes than validation's."
-    far = [_distance(learnt[name], traits[name]) > learnt[name]["limit"] for name in _SHRINK]
+    usable = [name for name in _SHRINK if traits[name].shape[1] == len(learnt[name]["whiten"])]  # may vary by batch
+    far = [_distance(learnt[name], traits[name]) > learnt[name]["limit"] for name in usable]
     is_empty = traits["light"][:, _CONTRAST] < learnt["light"].get("empty", -math.inf)  # older models do not say
     return torch.stack([*far, is_empty]).any(0)
 
@@ -126,9 +139,13 @@ def gather_outliers(
     most: int = 4096,  # photographs over all workers
 ) -> dict[str, Any] | None:  # as by `fit_outliers`
     "Learn what the validation photographs of all workers have in common; call it on all together."
-    mine = {name: torch.cat([batch[name] for batch in found]).cpu() for name in found[0]} if found else {}
+    mine = {}
+    with _optional():
+        mine = {name: torch.cat([batch[name] for batch in found]).cpu() for name in found[0]} if found else {}
     step = max(1, -(-len(mine.get("class", ())) * dist.get_world_size() // most))
     everyone: list[dict[str, Tensor]] = [{}] * dist.get_world_size()
     dist.all_gather_object(everyone, {name: traits[::step].clone() for name, traits in mine.items()})
     everyone = [traits for traits in everyone if traits]
-    return fit_outliers({name: torch.cat([traits[name] for traits in everyone]) for name in everyone[0]})
+    with _optional():
+        return fit_outliers({name: torch.cat([traits[name] for traits in everyone]) for name in everyone[0]})
+    return None
