@@ -234,7 +234,7 @@ class TrainConfig(_Half):
     logit_adjustment: float = Field(0.0, ge=0, description="For label skew: correct the training loss for a worker's class frequencies; 0 is off, 1 is full.")
     fix_bn: int | None = Field(None, ge=1, description="For label skew: freeze the averaged model's BatchNorm statistics after this many epochs (FixBN).")
     sync_bn: Literal["machine", "corrected", "all"] | None = Field(None, description="For label skew: BatchNorm uses the batch statistics of the worker's machine; those, corrected by their difference from all machines' in the previous step; or those of all workers. Unset: the worker's own.")
-    weight_by_shard: bool = Field(False, description="Weight each worker's loss and BatchNorm statistics by the size of its shard.")
+    weight_by_shard: bool = Field(False, description="Weight each worker by the size of its shard, in the means of gradients, models and BatchNorm statistics.")
     # numerics
     accumulate: int = Field(1, ge=1, description="Micro-batches per step.")
     clip_norm: float | None = Field(None, gt=0, description="Maximum total norm of a worker's gradient.")

@@ -182,7 +182,7 @@ def _details(rule: dict) -> list[str]:
         + ["adjusted logits"] * (rule.get("logit_adjustment", 0) > 0)
         + ["FixBN"] * (rule.get("fix_bn") is not None)
         + {"machine": ["SyncBN per machine"], "corrected": ["SyncBN with correction"], "all": ["SyncBN"]}.get(rule.get("sync_bn"), [])
-        + ["weighted by shard"] * bool(rule.get("weight_by_shard"))
+        + {True: ["weighted by shard"], "cancelled": ["shard weights cancelled"]}.get(rule.get("weight_by_shard"), [])
         + ["group norm"] * (rule.get("norm") == "group")
         + [rule.get("code")] * bool(rule.get("code"))
     )
@@ -223,7 +223,7 @@ _SETTINGS = {  # in a key -> for a reader
     "group norm": "GroupNorm",
     "FixBN": "FixBN",
     "SyncBN with correction": "corrected SyncBN",
-    "(SyncBN per machine|weighted by shard)": r"\1",
+    "(SyncBN per machine|weighted by shard|shard weights cancelled)": r"\1",
     "(edit_[0-9a-f]{6})": r"\1",
 }
 
@@ -393,3 +393,8 @@ def default_outer_step(sync_every: int) -> tuple[float | None, float | None]:
     "The same if neither is given. None stands for the adaptive step."
     suited = suited_outer_step(sync_every)
     return (None, None) if suited[1] else suited
+
+# %% ../nbs/02_methods.ipynb #cc28d1c8
+def keeps_loss_weights(rule: dict) -> bool:
+    "Whether weights on the workers' losses reach the model."
+    return keeps_one_model(rule) or (rule["optimizer"] == "sgd" and not rule["clip_norm"])

@@ -11,6 +11,7 @@ import warnings
 from collections.abc import Sequence
 from contextlib import nullcontext
 from typing import cast
+from weakref import WeakSet
 
 import torch
 import torch.distributed as dist
@@ -135,6 +136,16 @@ def _machine_of(cfg: TrainConfig, world: World) -> Machine | None:
     return Machine(sizes, world.rank, world.device, cfg.timeout)
 
 # %% ../../nbs/algorithms/allreduce.ipynb #b0d2c7cf
+_wrappers: WeakSet[nn.parallel.DistributedDataParallel] = WeakSet()
+
+
+def detach_ddp(model: nn.Module) -> None:
+    "Remove the hooks that the DDP of an earlier run has left on a model."
+    for ddp in [ddp for ddp in _wrappers if ddp.module in model.modules()]:
+        _wrappers.remove(ddp)
+        ddp._remove_autograd_hooks()
+
+# %% ../../nbs/algorithms/allreduce.ipynb #2f064332
 def _check_combinations(cfg: TrainConfig) -> None:
     "Raise `UserError` for options that All-Reduce does not support together."
     if cfg.sync_every > 1 and cfg.wire != "fp32":
@@ -222,6 +233,7 @@ class AllReduce(Parallel):
                 init_sync=False,
             )
         keep_group(self._ddp.process_group)
+        _wrappers.add(self._ddp)
         self._optim = self.new_optimizer(list(self.model.named_parameters()))
         self._sched = self.new_scheduler(self._optim)
         self._hook: HierarchicalAllReduce | _PowerSGD | None = None  # a communication hook's state
@@ -253,9 +265,15 @@ class AllReduce(Parallel):
     def bytes_sent(self) -> float:
         return allreduce_bytes(self, self.workers)
 
+    @property
+    def _is_local(self) -> bool:
+        "Whether the next step is one of local SGD, which does not average gradients."
+        return self.cfg.sync_every > 1 and self.steps >= self.sync_steps
+
     def _forward(self, images: Tensor) -> Tensor:
-        is_local = self.cfg.sync_every > 1 and self.steps >= self.sync_steps
-        with self._ddp.no_sync() if is_local or self._accumulating else nullcontext():
+        if self._is_local and self.worker_weights:  # the weights now apply to the mean of the models
+            self.worker_weights.losses = [1.0] * self.workers
+        with self._ddp.no_sync() if self._is_local or self._accumulating else nullcontext():
             try:
                 return self._ddp(images)
             except RuntimeError as e:
@@ -267,8 +285,8 @@ class AllReduce(Parallel):
                 ) from None
 
     def backward(self, loss: Tensor) -> None:
-        "Run the backward pass, with the gradient weighted by this worker's batch size."
-        super().backward(loss if self.weight_in_mean == 1 else loss * self.weight_in_mean)
+        "Run the backward pass. A gradient that is averaged gets this worker's weight."
+        super().backward(loss if self.weight_in_mean == 1 or self._is_local else loss * self.weight_in_mean)
 
     def finish(self) -> None:
         self.gradient_watch.close()
@@ -278,7 +296,7 @@ class AllReduce(Parallel):
         self._optim.zero_grad()
         self._sched.step()
         if self.steps > self.sync_steps and self.cfg.sync_every > 1 and self.steps % self.cfg.sync_every == 0:
-            average_([in_memory_order(p) for p in self.parameters])
+            average_([in_memory_order(p) for p in self.parameters], weight=self.weight_in_mean)
 
     @property
     def peer_state_keys(self) -> tuple[str, ...]:

@@ -315,10 +315,11 @@ class _DecentRounds(Gossip):
         return messages_a_step(self.topology, self.world.rank) * self._model_bytes * self.steps
 
 # %% ../../nbs/algorithms/simulate.ipynb #26fd9ee7
-def _average(workers: list[list[Tensor]]) -> None:
-    "Replace each worker's tensors by their mean over the workers."
+def _average(workers: list[list[Tensor]], weights: Sequence[float] = ()) -> None:
+    "Replace each worker's tensors by their mean over the workers. The mean of the `weights` is 1."
     for tensors in zip(*workers, strict=True):
-        _copy([torch.stack(tensors).mean(0)] * len(tensors), tensors)
+        terms = [t if weight == 1 else t * weight for t, weight in zip(tensors, weights)] or tensors
+        _copy([torch.stack(terms).mean(0)] * len(tensors), tensors)
 
 # %% ../../nbs/algorithms/simulate.ipynb #b8de30d5
 class SimulatedGossip(Simulated):
@@ -438,10 +439,10 @@ class SimulatedLocalSGD(Simulated):
     def _communicate(self) -> Iterator[Parallel]:
         is_local = self.steps > self.sync_steps
         if not is_local:
-            _average([replica.gradient_scale.of_all for replica in self.virtual])
+            _average([replica.gradient_scale.of_all for replica in self.virtual], self._weights_in_mean())
         yield from self._deferred_updates()
         if is_local and self.steps % self.cfg.sync_every == 0:
-            _average([[p.data for p in replica.parameters] for replica in self.virtual])
+            _average([[p.data for p in replica.parameters] for replica in self.virtual], self._weights_in_mean())
 
     @property
     def bytes_sent(self) -> float:

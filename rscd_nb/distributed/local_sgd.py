@@ -100,7 +100,7 @@ class DiLoCoEngine(GossipEngine):
     @property
     def _weight(self) -> float:
         "The factor on this replica's change that makes the plain mean of the messages a weighted one."
-        shares, n = self.batch_sizes.shares, self.workers.models
+        shares, n = self.shard_shares or self.batch_sizes.shares, self.workers.models
         return n * shares.within(range(n))[self.workers.model_rank] if shares else 1.0
 
     def _encode(self, bucket: GossipBucket) -> Tensor:

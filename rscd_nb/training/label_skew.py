@@ -7,9 +7,6 @@ __all__ = []
 
 # %% ../../nbs/training/label_skew.ipynb #b10b0575
 from collections.abc import Sequence
-from functools import partial, reduce
-from typing import cast
-from weakref import proxy
 
 import numpy as np
 import torch
@@ -29,8 +26,8 @@ from ..core import UserError, is_own
 from ..distributed.comm.process_group import pick_device, workers_may_change
 from ..distributed.comm.transport import count_machines, equal_machines
 from ..distributed.replica.batch_sizes import Shares
-from ..distributed.replica.bucket import GossipBucket
 from ..distributed.topology import Topology
+from ..methods import keeps_loss_weights
 from ..models.loss import Criterion
 from ..models.model import empty_batch
 from ..models.probes import has_custom_layers, skips_parameters
@@ -52,8 +49,17 @@ def _check_simulation(cfg: TrainConfig) -> None:
         )
 
 
+def _has_pairs(topology: Topology) -> bool:
+    return all(len(group) <= 2 for groups in topology.rounds for group in groups)
+
+
+def _has_plain_means(cfg: TrainConfig) -> bool:
+    "Whether gossip or DiLoCo takes means that have no weights."
+    return cfg.wire == "sparse" or cfg.sync_every == "auto" or bool(cfg.full_sync_steps)
+
+
 def _check_pairs(topology: Topology) -> None:
-    if any(len(group) > 2 for groups in topology.rounds for group in groups):
+    if not _has_pairs(topology):
         raise UserError(
             f"train.weight_by_shard weights machines that mix in pairs, but topology {topology.name} has larger "
             "groups; use gossip with train.topology=ring."
@@ -61,12 +67,12 @@ def _check_pairs(topology: Topology) -> None:
 
 
 def _check_weighted_mixing(cfg: TrainConfig, strategy: type[Gossip], workers: int) -> None:
-    if issubclass(strategy, DiLoCo) or cfg.wire == "sparse" or cfg.sync_every == "auto" or cfg.full_sync_steps:
+    if _has_plain_means(cfg):
         raise UserError(
-            "train.weight_by_shard cannot weight machines with diloco, wire sparse, sync_every auto or "
+            "train.weight_by_shard cannot weight machines with wire sparse, sync_every auto or "
             "full_sync_steps; use gossip without these, or allreduce."
         )
-    if machines := count_machines(cfg, workers):
+    if not issubclass(strategy, DiLoCo) and (machines := count_machines(cfg, workers)):
         _check_pairs(strategy.usable_topology(cfg, machines, 1))
 
 
@@ -112,28 +118,38 @@ def check_fixed_layers(model: nn.Module, cfg: TrainConfig) -> None:
         )
 
 # %% ../../nbs/training/label_skew.ipynb #d4cf6d42
-def _mixing_weight(
-    replica: Gossip, bucket: GossipBucket, totals: tuple[int, ...], group: tuple[int, ...], me: int
-) -> float:
-    "`Shares.mixing_weight` for the bucket's pending round."
-    rounds, images = int(replica.cfg.rounds_per_step), np.array(totals, dtype=float)
-    step, earlier = divmod(bucket.rounds - 1, rounds)
-    if earlier:
-        matrices = [replica.topology.mixing_matrix(step * rounds + k) for k in range(rounds)]
-        product = reduce(np.matmul, matrices)
-        if np.array_equal(product @ product.T, product):  # an orthogonal projection, which averages whole groups
-            images = reduce(np.matmul, matrices[:earlier], images)
-    return Shares(tuple(images.tolist())).mixing_weight(group, me)
+def _replicas(parallel: Parallel) -> list[Parallel]:
+    return parallel.virtual if isinstance(parallel, Simulated) else [parallel]
 
 
-def _weight_mixing(replicas: Sequence[Gossip], totals: tuple[int, ...], machines: Sequence[int]) -> None:
-    "Weight machines with these numbers of images and of workers."
-    for replica in replicas:
-        _check_pairs(replica.topology)
-        machine = replica.engine.workers.model_rank
-        replica.weight_in_mean = totals[machine] / sum(totals) * sum(machines) / machines[machine]
-        for bucket in replica.buckets:
-            bucket.mixing_weight = partial(_mixing_weight, cast(Gossip, proxy(replica)), proxy(bucket), totals)
+def can_weight_means(parallel: Parallel) -> bool:
+    "Whether a strategy averages replicas, and can weight them."
+    cfg, first = parallel.cfg, _replicas(parallel)[0]
+    if not isinstance(first, Gossip):
+        return cfg.strategy == "allreduce" and parallel.replicas_differ
+    if cfg.between == "machines":  # `check_skew_settings` has refused the others
+        return True
+    is_weighted = cfg.strategy == "diloco" or (cfg.strategy == "gossip" and _has_pairs(first.topology))
+    return is_weighted and not _has_plain_means(cfg)
+
+
+def _weight_means(parallel: Parallel, groups: Sequence[np.ndarray]) -> None:
+    "Weight the replicas, given the shard sizes of each one's workers."
+    totals = tuple(int(group.sum()) for group in groups)
+    for number, replica in enumerate(_replicas(parallel), parallel.world.rank):
+        if isinstance(replica, Gossip):
+            if not isinstance(replica, DiLoCo):
+                _check_pairs(replica.topology)
+            number, replica.engine.shard_shares = replica.engine.workers.model_rank, Shares(totals)
+        replica.weight_in_mean = totals[number] / sum(totals) * parallel.workers / len(groups[number])
+
+
+def _warn_if_cancelled(parallel: Parallel) -> None:
+    if parallel.workers > 1 and not keeps_loss_weights(cfg := dict(parallel.cfg)):
+        logger.warning(
+            f"train.weight_by_shard cannot weight the means of {cfg['strategy']} with these settings, and Adam or "
+            "clip_norm cancels its weight on the loss; use allreduce, diloco or plain gossip between pairs"
+        )
 
 
 class _ScaledLoss(nn.Module):
@@ -156,19 +172,23 @@ def weight_workers(
     if not (cfg.sync_bn or cfg.weight_by_shard):
         return criteria
     sizes = shard_sizes if cfg.weight_by_shard else batches
-    replicas = parallel.virtual if isinstance(parallel, Simulated) else [parallel]
-    mixing = [replica for replica in replicas if isinstance(replica, Gossip) and cfg.between == "machines"]
-    machines = parallel.machines or [parallel.workers // len(replicas)] * len(replicas)
-    groups = np.split(np.array(sizes), np.cumsum(machines)[:-1] if mixing else 1)
-    losses = np.concatenate([group / group.mean() for group in groups]).tolist()
+    in_means = can_weight_means(parallel) and (cfg.weight_by_shard or cfg.between == "machines")
+    count = len(_replicas(parallel)) * parallel.world.size
+    ends = np.cumsum(parallel.machines or [parallel.workers // count] * count)[:-1]
+    groups = np.split(np.array(sizes), ends if in_means else 1)
+    is_ddp = isinstance(parallel, AllReduce)  # its `backward` applies `weight_in_mean` while it averages gradients
+    losses = np.concatenate([group / group.mean() for group in ([np.array(sizes)] if is_ddp else groups)]).tolist()
     parallel.worker_weights = WorkerWeights(sizes, batches, losses)
     if parallel.sync_bn:
         parallel.sync_bn.weights = parallel.worker_weights
     if not cfg.weight_by_shard:
         return criteria
-    _weight_mixing(mixing, tuple(int(group.sum()) for group in groups), machines)
-    by_batch = parallel.weight_in_mean if isinstance(parallel, AllReduce) else 1  # its `backward` applies this
-    return [_ScaledLoss(losses[k] / by_batch, one) for k, one in enumerate(criteria, parallel.world.rank)]
+    if in_means:
+        _weight_means(parallel, groups)
+    else:
+        _warn_if_cancelled(parallel)
+    applied = parallel.weight_in_mean if is_ddp else 1
+    return [_ScaledLoss(losses[k] / applied, one) for k, one in enumerate(criteria, parallel.world.rank)]
 
 # %% ../../nbs/training/label_skew.ipynb #232eafed
 def suggest_sync_bn(model: nn.Module, cfg: TrainConfig, counts: np.ndarray) -> None:
@@ -184,7 +204,7 @@ def suggest_more_rounds(parallel: Parallel) -> None:
     cfg = parallel.cfg
     if (cfg.sync_bn, cfg.strategy, cfg.between, cfg.topology) != ("corrected", "gossip", "machines", "one-peer-exp"):
         return
-    machines = len(parallel.virtual if isinstance(parallel, Simulated) else parallel.machines)
+    machines = len(parallel.machines or _replicas(parallel))
     if (rounds := (machines - 1).bit_length()) > (cfg.rounds_per_step if cfg.order == "atc" else 0):
         logger.warning(
             f"train.sync_bn corrected loses accuracy unless every step averages all {machines} machines; "

@@ -14,6 +14,7 @@ import numpy as np
 from loguru import logger
 
 from ..algorithms.diloco import DiLoCo
+from ..algorithms.gossip import Gossip
 from ..algorithms.rule_strategy import RuleParallel
 from ..algorithms.rule_usage import TRACKED_KEYS
 from ..algorithms.simulate import Simulated, check_memory
@@ -25,9 +26,11 @@ from ..data.partition import shares
 from ..data.synthetic import recipe_of
 from ..distributed.comm.process_group import World
 from ..distributed.graphs import unreachable
+from ..distributed.replica.batch_sizes import weighted_spectral_gap
 from ..distributed.topology import Topology
 from ..models.resnet50 import make_model
 from .checks import Plan, allows_uneven_batches
+from .label_skew import can_weight_means
 from .metrics import own_metrics
 from .run_warnings import accuracy_by_class, doubts_about_classes
 
@@ -105,11 +108,17 @@ def warn_if_disconnected(parallel: Parallel) -> None:
         logger.warning(f"topology {topology.name} is not connected, so the replicas reach no consensus: {words}")
 
 
+def _spectral_gap(replica: Parallel, topology: Topology) -> float:
+    if isinstance(replica, Gossip) and (shares := replica.engine.mixing_shares(replica.buckets[0])):
+        return weighted_spectral_gap(shares, topology, int(replica.cfg.rounds_per_step))
+    return topology.spectral_gap()
+
+
 def _graph_facts(parallel: Parallel) -> dict:
     "The spectral gap, and the first 16 matrices of a general graph with at most 64 workers."
     facts: dict = {"update_rule": True} if isinstance(_first_replica(parallel), RuleParallel) else {}
     if topology := used_topology(parallel):
-        facts["spectral_gap"] = round(topology.spectral_gap(), 9)
+        facts["spectral_gap"] = round(_spectral_gap(_first_replica(parallel), topology), 9)
         if topology.weights and topology.world_size <= 64:
             rounds = zip(topology.rounds[:16], topology.weights)
             facts["graph"] = [[[i, j, w] for (i, j), w in zip(entries, weights)] for entries, weights in rounds]
@@ -175,6 +184,7 @@ def describe_run(
         "seeds": {"train": cfg.train.seed, "partition": cfg.data.partition_seed},
         "steps": parallel.steps,
         **_graph_facts(parallel),
+        **({"weighted_means": can_weight_means(parallel)} if cfg.train.weight_by_shard else {}),
         **({"schedules": parallel.schedules} if parallel.schedules else {}),
         **({"rounds": rounds} if (rounds := gossip_rounds(parallel)) else {}),
         **facts,

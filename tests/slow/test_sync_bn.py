@@ -36,6 +36,9 @@ SIMULATED = {
     "gossip weighted": dict(sync_bn="machine", **GOSSIP, **WEIGHTED),
     "corrected": dict(sync_bn="corrected", accumulate=2, **WEIGHTED),
     "corrected gossip": dict(sync_bn="corrected", accumulate=2, **GOSSIP, **WEIGHTED),
+    "local weighted": dict(sync_every=2, sync_epochs=1, **WEIGHTED),
+    "pairs weighted": dict(strategy="gossip", order="atc", rounds_per_step=2, **WEIGHTED),
+    "diloco weighted": dict(strategy="diloco", between="machines", sync_every=2, **WEIGHTED),
     "corrected hierarchical": dict(sync_bn="corrected", between="machines"),
     "corrected stream": dict(sync_bn="corrected", **GOSSIP, **WEIGHTED, sync_every=2, overlap=1),
     "corrected diloco": dict(sync_bn="corrected", strategy="diloco", between="machines", sync_every=2),
@@ -133,8 +136,10 @@ def test_real_and_simulated_workers_agree(name):
     assert real["sync_bn"].get("bytes_sent") == simulated["sync_bn"].get("bytes_sent")
 
 
-@pytest.mark.parametrize("pair", [("corrected", "corrected gossip"), ("decent-dp", "workers")])
-def test_correction_is_the_same_in_equivalent_strategies(pair):
+@pytest.mark.parametrize(
+    "pair", [("corrected", "corrected gossip"), ("decent-dp", "workers"), ("weighted", "pairs weighted")]
+)
+def test_equivalent_strategies_agree(pair):
     assert_close(*(results()[name][0]["state"] for name in pair), atol=1e-4, rtol=1e-4)
 
 

@@ -383,18 +383,6 @@ def whereabouts() -> tuple[str, int | None]:
     return platform.node(), int(os.environ["LOCAL_RANK"]) if "LOCAL_RANK" in os.environ else None
 
 # %% ../../../nbs/distributed/comm/transport.ipynb #79504762
-def _mixing_weight(
-    images: Sequence[int],  # batch size of each machine, or any proportional numbers
-    group: tuple[int, ...],  # machine indices
-    me: int,  # this machine's index
-) -> float:
-    "Return the factor on a machine's move to the plain mean that weights a pair by batch size."
-    counts = [images[machine] for machine in group]
-    if len(set(counts)) == 1 or len(group) > 2:
-        return 1.0
-    return 2 * (sum(counts) - images[me]) / sum(counts)
-
-
 def check_unlike(
     sizes: tuple[int, ...],  # workers of each machine
     topology: Topology,  # over machines
@@ -435,10 +423,6 @@ class Machine:
         specs = [GroupSpec(ranks, message_timeout(timeout, backend)) for ranks in several]
         self._lease = GroupLease(specs, device, backend == "nccl")
         self.group = next(filter(None, self._lease.groups), None)  # None if the machine has one worker
-
-    def mixing_weight(self, group: tuple[int, ...], me: int) -> float:
-        "Return the factor on machine `me`'s move to the plain mean of `group`."
-        return _mixing_weight(self.images, group, me)
 
     def pass_on(self, tensor: Tensor) -> None:
         "Broadcast a tensor in place from the machine's first worker to the others."

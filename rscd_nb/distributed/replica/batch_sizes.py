@@ -7,8 +7,11 @@ __all__ = []
 
 # %% ../../../nbs/distributed/replica/batch_sizes.ipynb #266a99bf
 from collections.abc import Sequence
+from functools import lru_cache, reduce
+from math import lcm
 from typing import Any, NamedTuple
 
+import numpy as np
 from loguru import logger
 from torch import Tensor
 from torch.utils._pytree import tree_leaves
@@ -17,6 +20,8 @@ from rscd_nb.core import UserError
 from rscd_nb.distributed.batch_sampler import training_sampler
 from rscd_nb.distributed.comm.collectives import BackwardPasses
 from rscd_nb.distributed.comm.workers import Workers
+from rscd_nb.distributed.graphs import second_eigenvalue
+from rscd_nb.distributed.topology import Topology
 
 # %% ../../../nbs/distributed/replica/batch_sizes.ipynb #7d155b68
 class Shares(NamedTuple):
@@ -32,6 +37,32 @@ class Shares(NamedTuple):
     def mixing_weight(self, group: tuple[int, ...], me: int) -> float:
         "Return the factor on a replica's move to the plain mean that takes a pair to its weighted mean."
         return 2 * (1 - self.within(group)[group.index(me)]) if len(group) == 2 else 1.0
+
+# %% ../../../nbs/distributed/replica/batch_sizes.ipynb #826868ab
+@lru_cache(1024)
+def _carried(shares: Shares, topology: Topology, first: int, rounds: int, earlier: int) -> Shares:
+    matrices = [topology.mixing_matrix(first + k) for k in range(rounds)]
+    product = reduce(np.matmul, matrices)
+    if not np.array_equal(product @ product.T, product):  # an orthogonal projection averages whole groups
+        return shares
+    return Shares(tuple(reduce(np.matmul, matrices[:earlier], np.array(shares.examples, dtype=float)).tolist()))
+
+
+def shares_in_round(shares: Shares, topology: Topology, rounds_per_step: int, number: int) -> Shares:
+    "Return the shares that weight a round, counted from 0."
+    if not (earlier := number % rounds_per_step):
+        return shares
+    return _carried(shares, topology, (number - earlier) % len(topology.rounds), rounds_per_step, earlier)
+
+
+def weighted_spectral_gap(shares: Shares, topology: Topology, rounds_per_step: int) -> float:
+    "Return the spectral gap per round of the weighted mixing matrices."
+    product, period = np.eye(topology.world_size), lcm(len(topology.rounds), rounds_per_step)
+    for number in range(period):
+        now = shares_in_round(shares, topology, rounds_per_step, number)
+        fractions = [[now.mixing_weight(topology.peers(rank, number), rank)] for rank in range(topology.world_size)]
+        product += np.array(fractions) * (topology.mixing_matrix(number) @ product - product)
+    return 1 - round(second_eigenvalue(product), 12) ** (1 / period)
 
 # %% ../../../nbs/distributed/replica/batch_sizes.ipynb #fac699a9
 class BatchSizes:

@@ -9,9 +9,9 @@ __all__ = []
 import platform
 from collections.abc import Generator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from functools import cache
+from functools import cache, partial
 from typing import Any, Protocol, Self
-from weakref import WeakKeyDictionary, proxy
+from weakref import WeakKeyDictionary, proxy, ref
 
 import torch
 import torch.distributed as dist
@@ -27,7 +27,7 @@ from rscd_nb.distributed.comm.timing import WaitAdvisor
 from rscd_nb.distributed.comm.transport import count_workers, equal_machines
 from rscd_nb.distributed.comm.workers import Workers
 from rscd_nb.distributed.compression import Piece, Wire, WireSettings, find_wire
-from rscd_nb.distributed.replica.batch_sizes import BatchSizes, Shares
+from rscd_nb.distributed.replica.batch_sizes import BatchSizes, Shares, shares_in_round
 from rscd_nb.distributed.replica.bucket import GossipBucket, LayerBuckets, check_compression, plan_buckets
 from rscd_nb.distributed.replica.noise import GradientNoise, remove_noise
 from rscd_nb.distributed.replica.options import GossipOptions
@@ -63,6 +63,7 @@ class LocalReplica:
     topology: Topology  # set by `arrange`
     wire_class: type[Wire]  # set by `arrange`
     noise_budget: int | None = None  # see `GradientNoise`
+    shard_shares: Shares | None = None  # weights the replicas in place of their batch sizes
 
     def __init__(
         self,
@@ -169,11 +170,23 @@ class LocalReplica:
     def _apply_shares(self, bucket: GossipBucket) -> None:
         "Weight the bucket's means by the ranks' batch sizes if these differ, or else by the sizes of the machines."
         shares = self._shares[bucket] = self.batch_sizes.shares
-        bucket.mixing_weight = (shares or self.workers.machine or Shares((1,) * self.workers.size)).mixing_weight
+        bucket.mixing_weight = partial(LocalReplica._mixing_weight, proxy(self), ref(bucket))
         examples = shares.examples if shares else (1,) * self.workers.models
         self.noise.workers = sum(examples) / examples[self.workers.model_rank]
         if shares and self.workers.rank == 0 and not self.weights_any_group:
             _check_pairs(self.topology.name, max(len(group) for groups in self.topology.rounds for group in groups))
+
+    def mixing_shares(self, bucket: GossipBucket) -> Shares | None:
+        "Return the shares by shard, batch or machine size that weight a bucket's pairs, or None if they are equal."
+        machine = self.workers.machine
+        shares = self.shard_shares or self._shares.get(bucket) or Shares(tuple(machine.images if machine else ()))
+        return shares if len(set(shares.examples)) > 1 else None
+
+    def _mixing_weight(self, bucket_ref: Any, group: tuple[int, ...], me: int) -> float:
+        if not (shares := self.mixing_shares(bucket := bucket_ref())):
+            return 1.0
+        pending = shares_in_round(shares, self.topology, int(self.options.rounds_per_step), bucket.rounds - 1)
+        return pending.mixing_weight(group, me)
 
     @property
     def weights_any_group(self) -> bool:
