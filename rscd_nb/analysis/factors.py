@@ -14,10 +14,11 @@ from itertools import product
 from typing import Any
 
 from .number_format import counted
-from .runs import Run, grouped, method_name, repetitions, table_names
+from .runs import Run, grouped, method_name, repetitions, seeds_of, table_names
+from .statistics import best_learning_rate
 from ..config import OWN, TrainConfig, last_name
 from ..core import is_own, parse_network, rate_name
-from ..methods import BASELINES, in_words, plot_order
+from ..methods import BASELINES, in_words, keeps_loss_weights, plot_order
 
 # %% ../../nbs/analysis/factors.ipynb #f3d2a885
 CONDITION = ("dataset", "model", "weights", "width", "depth", "crop", "workers", "batch_size", "length", "split")
@@ -60,6 +61,13 @@ def _code(record: dict) -> Factors:
     return libraries | {"DALI": dali if loader == "DALI" else None, "loader": loader} | code
 
 # %% ../../nbs/analysis/factors.ipynb #22e6671f
+def _cancels_shard_weights(run: Run) -> bool:
+    "Whether `weight_by_shard` was only a factor on the loss, which the optimizer then cancelled."
+    rule = run.rule | ({"optimizer": "sgd"} if "optimizer" in run.record.get("unused_settings", ()) else {})
+    in_means = run.record.get("weighted_means", rule["between"] == "machines")
+    return run.rule["weight_by_shard"] and not (in_means or keeps_loss_weights(rule))
+
+
 def factors_of(run: Run) -> Factors:
     "Everything that can set a run apart from another, except its seeds."
     record, setting, train = run.record, run.setting, run.record["config"]["train"]
@@ -67,6 +75,8 @@ def factors_of(run: Run) -> Factors:
     factors |= {f"params.{name}": value for name, value in run.rule["params"]}
     factors |= {key: last_name(factors[key]) for key in (*OWN, "weights") if factors[key]}
     factors |= {key: train.get(key, TrainConfig.model_fields[key].default) for key in ("name", "wandb", "log_every")}
+    if _cancels_shard_weights(run):
+        factors["weight_by_shard"] = "cancelled"
     dataset = setting.data, setting.digest, setting.recipe, setting.classes, setting.images
     factors |= {"dataset": dataset, "split": setting.split, "workers": setting.workers, "length": setting.length}
     factors |= {"hardware": run.hardware, "simulated": setting.simulated, "nodes": _nodes(run)}
@@ -320,6 +330,29 @@ def rows_of(runs: Iterable[Run]) -> list[Row]:
     return _in_reading_order(rows)
 
 # %% ../../nbs/analysis/factors.ipynb #04f2377e
+def rate_searches(rows: Iterable[Row]) -> list[list[Row]]:
+    "The rows that differ only in the learning rate, from the lowest to the highest."
+    groups = grouped(rows, lambda row: (row.condition, row.hardware, row.series))
+    return [sorted(group, key=lambda row: row.factors["lr"]) for group in groups]
+
+
+def _at_best_rate(search: Sequence[Row]) -> Row:
+    least = min(row.rank[0] for row in search)  # the share of diverged seeds
+    rows = {row.factors["lr"]: row for row in search if row.rank[0] == least}
+    return rows[best_learning_rate({lr: {seeds_of(run): run.top1 for run in row.runs} for lr, row in rows.items()})]
+
+
+def at_best_rates(rows: Iterable[Row]) -> list[Row]:
+    "The best row of each search, on the seeds that its rates share."
+    return [*map(_at_best_rate, rate_searches(rows))]
+
+
+def best_first(rows: Sequence[Row]) -> list[Row]:
+    "Rows by their rank. Those that lost their search come last."
+    winners = at_best_rates(rows)
+    return sorted(rows, key=lambda row: (row not in winners, row.rank))
+
+# %% ../../nbs/analysis/factors.ipynb #bf0eb222
 def by_condition(rows: Iterable[Row]) -> list[list[Row]]:
     "The rows of each condition."
     return grouped(rows, lambda row: values_of(row.factors, CONDITION))
@@ -346,17 +379,6 @@ def baselines(rows: Iterable[Row]) -> dict[Row, Row]:
         kind = min(map(_kind, stable))
         candidates = [row for row in stable if _kind(row) == kind]
         for here in grouped(condition, lambda row: values_of(row.factors, HARDWARE)):
-            best = min([row for row in here if row in candidates] or candidates, key=lambda row: row.rank)
+            best = best_first([row for row in here if row in candidates] or candidates)[0]
             found |= dict.fromkeys(here, best)
     return found
-
-# %% ../../nbs/analysis/factors.ipynb #6878447f
-def rate_searches(rows: Iterable[Row]) -> list[list[Row]]:
-    "The rows that differ only in the learning rate, from the lowest to the highest."
-    groups = grouped(rows, lambda row: (row.condition, row.hardware, row.series))
-    return [sorted(group, key=lambda row: row.factors["lr"]) for group in groups]
-
-
-def at_best_rates(rows: Iterable[Row]) -> list[Row]:
-    "The best row of each search."
-    return [min(search, key=lambda row: row.rank) for search in rate_searches(rows)]

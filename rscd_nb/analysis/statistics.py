@@ -75,6 +75,12 @@ def shared_seeds(
     return frozenset(seed for seed, rates in rates_of.items() if rates == most and len(most) > 1)
 
 # %% ../../nbs/analysis/statistics.ipynb #957d1dc9
+def _seeds_of_search(top1: Mapping[float, Mapping[Seed, float]]) -> frozenset[Seed]:
+    "The seed of a search that has more runs at one rate only, if that rate shares one with others."
+    rates = Counter(seed for runs in top1.values() for seed in runs if seed in max(top1.values(), key=len))
+    return frozenset(seed for seed, count in rates.most_common(1) if count > 1)
+
+
 def best_learning_rate(
     top1: Mapping[float, Mapping[Seed, float]],  # of one method: learning rate -> seed -> top-1 at the end, percent
     choosing: Collection[Seed] = (),  # seeds that choose and are not compared; none: those that the rates share
@@ -87,7 +93,7 @@ def best_learning_rate(
         compared = shared_seeds(others)
         seeds = compared if len(compared) >= len(seeds) else seeds
     if not (seeds and rates_run_with(top1, seeds)):
-        seeds = shared_seeds(top1)
+        seeds = shared_seeds(top1) or _seeds_of_search(top1)
     order = sorted(top1)
 
     def merit(rate: float) -> tuple[float, int, float]:

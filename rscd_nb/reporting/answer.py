@@ -16,6 +16,7 @@ from rscd_nb.analysis.factors import (
     Row,
     at_best_rates,
     baselines,
+    best_first,
     method_keys,
     rate_searches,
     values_of,
@@ -75,15 +76,14 @@ def _method(row: Row) -> tuple:
 
 def _best_of_each_method(group: Sequence[Row]) -> list[Row]:
     "From the best to the worst."
-    ranked = sorted(group, key=lambda row: row.rank)
-    return [rows[0] for rows in grouped(ranked, _method)]
+    return [rows[0] for rows in grouped(best_first(group), _method)]
 
 
 def _contest(group: Sequence[Row]) -> tuple[list[Row], float, float]:
     "The contenders from the best down, and the first one's paired lead over the second with its margin, or nan."
     group = [row for row in group if not row.diverged]
     ranked = _best_of_each_method(group)
-    ranked = ranked if len(ranked) > 1 else sorted(group, key=lambda row: row.rank)
+    ranked = ranked if len(ranked) > 1 else best_first(group)
     pairs = gains(*ranked[:2]) if len(ranked) > 1 else []
     return ranked, *(interval(pairs) if pairs else (math.nan, math.nan))
 

@@ -109,7 +109,8 @@ def rates_section(report: RunSet) -> Iterator[Block]:
     yield "## Learning rates"
     yield paragraph(
         "@fig-rates shows the search. A method's best rate has the highest mean final top-1 accuracy"
-        + " among those with the smallest share of diverged seeds" * has_diverged
+        + " on the seeds that its rates share"
+        + ", among those with the smallest share of diverged seeds" * has_diverged
         + ".",
         f"Only one rate was tried for {_names(untuned)}." * bool(untuned),
     )

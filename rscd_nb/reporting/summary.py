@@ -160,7 +160,7 @@ def _caption(rows: Sequence[Row], columns: Iterable[str], has_intervals: bool) -
         "Δ top-1": "Δ top-1 is the paired difference, in percentage points, from the baseline of the same condition.",
         "mean worker": "Top-1 is that of the averaged model; mean and worst worker score the workers' own models"
         + " on a sample of the images" * is_sampled
-        + ".",
+        + ", with each worker's own running statistics, so they can differ from it even with All-Reduce.",
         "speedup": "The speedup is the geometric mean of the baseline's time divided by the row's, for equal seeds.",
         "time": "Times are of the runs that have one." * any(0 < len(r.timed) < len(r.runs) for r in rows),
         "images/s": "Throughput in images/s is the median over epochs.",
