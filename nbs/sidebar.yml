@@ -243,6 +243,7 @@ website:
           - training/run_code.ipynb
           - training/same_run.ipynb
           - training/cell_names.ipynb
+          - training/deviations.ipynb
           - training/run.ipynb
           - training/trainer.ipynb
           - training/held_out.ipynb

@@ -34,10 +34,15 @@ def _is_running(pid: int) -> bool:
             os.kill(pid, 0)
     except ProcessLookupError:
         return False
+    with suppress(OSError):
+        return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b") ")[2][:1] != b"Z"  # killed, but not yet reaped
     return True
 
 
-def holder_of(lock: Path) -> str | None:
+def holder_of(
+    lock: Path,
+    is_unlocked: bool = False,  # by the kernel; a process of this node may then have inherited a dead holder's ID
+) -> str | None:
     "The live process that a lock's holder file names, in words."
     try:
         with open(f"{lock}.holder", errors="replace") as file:  # opening it refreshes NFS's cached attributes
@@ -45,7 +50,9 @@ def holder_of(lock: Path) -> str | None:
     except FileNotFoundError:
         return None
     pid = rest.strip().partition(" ")[0]
-    is_alive = _is_running(int(pid)) if host == platform.node() and pid.isdecimal() else age < EXPIRY
+    is_alive = age < EXPIRY
+    if host == platform.node() and pid.isdecimal():
+        is_alive = _is_running(int(pid)) and (is_alive or not is_unlocked)
     return f"process {pid or '?'} on {host or 'some node'}" if is_alive else None
 
 # %% ../nbs/base/locks.ipynb #13d2da53
@@ -57,9 +64,9 @@ class _HolderFile:
         self._text = f"{platform.node()} {os.getpid()} {os.urandom(4).hex()}".encode()
         self._released = threading.Event()
 
-    def take(self) -> bool:
+    def take(self, is_unlocked: bool) -> bool:
         if not self._is_mine() and not self._create():
-            if holder_of(self.lock):
+            if holder_of(self.lock, is_unlocked):
                 return False
             self.path.unlink(missing_ok=True)
             self._create()
@@ -148,6 +155,8 @@ PATIENCE = 30.0  # seconds of waiting for a lock before a warning
 class Lock:
     "A file lock that ends with its process. A context manager around what the lock protects."
 
+    _needs_holder = False  # even where the kernel has locks
+
     def __init__(
         self,
         path: str | Path,  # the lock's file; made if missing, and it stays
@@ -176,8 +185,11 @@ class Lock:
         self._was_held = is_taken is False
         if self.shared:
             return is_taken is not False  # shared locks leave no holder file
-        if is_taken is None and (is_taken := holder.take()):
-            self._holder = holder
+        if is_taken is None or (is_taken and self._needs_holder):
+            if is_taken := holder.take(is_unlocked=bool(is_taken)):
+                self._holder = holder
+            else:
+                self.release()
         if is_taken:
             _locked[_key(self.path)] = self._file
         return is_taken
@@ -217,7 +229,7 @@ class Lock:
 def _probe(path: Path) -> bool:
     with path.open() as file:
         is_free = _try_lock(file, shared=True)
-    return bool(holder_of(path)) if is_free is None else not is_free
+    return is_free is False or bool(holder_of(path, is_unlocked=bool(is_free)))
 
 
 def is_held(
@@ -228,3 +240,28 @@ def is_held(
         return bool(_locked_here(path)) or (exists(path) and retry(_probe, Path(path)))
     except OSError:
         return None
+
+# %% ../nbs/base/locks.ipynb #6867132b
+class ClusterLock(Lock):
+    "An exclusive lock that all nodes see."
+
+    _needs_holder = True
+
+    def _renewed_at(self) -> float:
+        with suppress(FileNotFoundError), open(f"{self.path}.holder") as file:
+            return os.fstat(file.fileno()).st_mtime
+        return 0
+
+    def outwait(self, seconds: float) -> bool:
+        "Wait so many seconds for a live holder, and for a dead one until it expires."
+        renewed_at = retry(self._renewed_at)
+        if self.wait(seconds):
+            return True
+        for tries in range(20):  # each as long as a renewal takes
+            if self._was_held or _locked_here(self.path) or retry(self._renewed_at) not in (renewed_at, 0):
+                break
+            if tries == 2:
+                logger.info(f"waiting up to {EXPIRY:.0f} s for the lock {self.path} of an earlier process to expire")
+            if self.wait(EXPIRY / 15):
+                return True
+        return False

@@ -17,7 +17,8 @@ from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
-from .core import Lock, UserError, is_held, read_json, read_jsonl, write_atomic, writing
+from .core import UserError, is_held, read_json, read_jsonl, write_atomic, writing
+from .locks import ClusterLock
 from .storage import is_file, read_bytes, retry
 
 # %% ../nbs/base/records.ipynb #5c59af1e
@@ -167,7 +168,7 @@ def pack(
         raise UserError(f"there is no folder {folder}; give a folder that contains runs.")
     files: dict[Path, list[PackedRun]] = {}
     stay: Counter[str] = Counter()
-    with writing(folder / ".pack.lock"), Lock(folder / ".pack.lock"):
+    with writing(folder / ".pack.lock"), ClusterLock(folder / ".pack.lock"):
         for run_dir in run_folders(folder):
             if isinstance(found := _to_pack(run_dir, everything, keep), str):
                 stay[found] += 1

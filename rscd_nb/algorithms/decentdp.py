@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any
 import torch
 import torch.distributed as dist
 from loguru import logger
-from ..dependencies import require_decent_dp
 from torch import Tensor, nn
 from torch.profiler import record_function
 
@@ -19,6 +18,7 @@ from .allreduce import BUCKET_MB, ring_factor
 from .strategy import Parallel
 from ..config import TrainConfig
 from ..core import UserError
+from ..dependencies import require_decent_dp
 from ..distributed.comm.process_group import World, message_timeout
 from ..distributed.comm.transport import backend_for
 from ..distributed.topology import Topology, make_topology

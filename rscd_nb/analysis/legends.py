@@ -15,7 +15,7 @@ from ..cells import is_from_cell
 from ..config import Config, read_config
 from ..core import UserError, read_json
 from ..records import packed_run
-from ..training.run_code import edit_tag, stored_edits
+from ..training.run_code import edit_tag, recorded_edits, stored_deviations, stored_edits
 
 # %% ../../nbs/analysis/legends.ipynb #c5ff2f7b
 def _settings(folder: Path) -> dict[str, Any]:
@@ -31,7 +31,7 @@ def _settings(folder: Path) -> dict[str, Any]:
     named = re.search(r"-[wv](\d+)-s\d+-[0-9a-f]{8}(?:-on-.+|-(.+))?$", folder.name)
     workers, network = (int(named[1]), named[2]) if named else (record.get("world_size"), record.get("network"))
     launch = {"workers": cfg.train.simulate or workers, "network": network, "simulate": bool(cfg.train.simulate)}
-    edits = record.get("edits") or stored_edits(folder) or {}
+    edits = recorded_edits(record) or (stored_edits(folder) or {}) | (stored_deviations(folder) or {})
     names = ", ".join([name.split(".", 2)[2] for name in edits][:2])
     code = f"{edit_tag(edits)} ({names}{', ...' * (len(edits) > 2)})" if edits else "as shipped"
     keys = {key: value for half in ("train", "data") for key, value in cfg.public[half].items()}

@@ -27,7 +27,7 @@ from ..records import PackedRun, read_packed
 from ..released import released_names
 from ..training.divergence import DIVERGED, has_diverged
 from ..training.metrics import how_to_mend, is_data_bound, read_metrics
-from ..training.run_code import edit_tag, split_name
+from ..training.run_code import edit_tag, recorded_edits, split_name
 
 # %% ../../nbs/analysis/runs.ipynb #bc673c58
 class Setting(NamedTuple):
@@ -163,7 +163,7 @@ class Run:
         rule = _of_arm(tuple((config["train"] | {"params": ()}).items()))
         rule = rule | {k: config["data"][k] for k in ("loader", "decode_threads")}
         rule["params"] = tuple(TrainConfig(params=own).params.items()) if (own := config["train"].get("params")) else ()
-        return rule | {"code": edit_tag(self.record.get("edits", {}))}
+        return rule | {"code": edit_tag(recorded_edits(self.record))}
 
 
 def _split_of(record: dict) -> str:

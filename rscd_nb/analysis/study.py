@@ -146,7 +146,7 @@ def by_experiment(
             Config.model_validate(run.record["config"]), run.record["world_size"], run.record.get("network")
         ): run
         for run in runs
-        if run.record.get("edits", {}) == edits
+        if run.record.get("edits", {}) == edits and not run.record.get("deviations")
     }
 
 # %% ../../nbs/analysis/study.ipynb #951bc653

@@ -37,10 +37,10 @@ from .gpu_runs import claim_folder, local_gpu
 from .run_names import find_run, run_id
 from .stopped import mention_stopped
 from .processes import Kernel, adopt, call, execute_notebook, save_if_possible, set_title, start_forkserver
-from ..locks import EXPIRY, holder_of
+from ..locks import EXPIRY, ClusterLock, holder_of
 from ..signals import StopAsked, defer_stop, stop_signals
 from ..storage import TRANSIENT, StorageError, best_effort, glob, is_file, make_folder, retry, storage_errors
-from ..training.run_code import log_edits, warn_of_unused_edits
+from ..training.run_code import has_other_model, log_edits, stored_deviations, warn_of_unused_edits
 from .scoring import lacks_test_scores, score_stored_model
 
 # %% ../../nbs/jobs/52_launch.ipynb #2285180a
@@ -93,17 +93,16 @@ def _held(
     patience: float = 0,  # seconds to wait for other processes to end
 ):
     "Hold the run's name: two launchers that write the same folder, or workers that outlived theirs, would spoil each other's run."
-    launcher, writers = Lock(_lock_of(run_dir)), Lock(_lock_of(run_dir, ".writers"))
+    launcher, writers = ClusterLock(_lock_of(run_dir)), Lock(_lock_of(run_dir, ".writers"))
     try:
         try:
             make_folder(run_dir.parent)
-            free = launcher.wait(patience) and writers.wait(max(patience, 10))
+            free = (is_mine := launcher.outwait(patience)) and writers.wait(max(patience, 10))
         except OSError as e:
             raise UserError(f"cannot write the run folder {run_dir}: {e.strerror}; choose another with --runs.") from None
         if not free:
-            holder = retry(holder_of, launcher.path)  # where the file system has no locks
-            stale = f", or, if {holder} has ended, delete {launcher.path}.holder" if holder else ""
-            raise UserError(f"{run_dir} is being written by another process; wait for it, or change a setting to get another folder{stale}.")
+            who = f" ({holder})" if not is_mine and (holder := retry(holder_of, launcher.path)) else ""
+            raise UserError(f"{run_dir} is being written by another process{who}; wait for it, or change a setting to get another folder.")
         writers.release()  # they take it themselves, all of them together
         yield
     finally:
@@ -226,6 +225,7 @@ def launch(
     from rscd_nb.distributed.comm.process_group import check_device, pick_device
     from rscd_nb.training.checkpoint import images_of
     from rscd_nb.training.own_files import forget_edited_modules
+    from rscd_nb.training.deviations import check_deviations
     from rscd_nb.training.same_run import check_same_inputs, check_same_run, config_to_resume
     from rscd_nb.training.train import plan
 
@@ -253,6 +253,8 @@ def launch(
             with best_effort():
                 mention_stopped(run_dir, cfg, nproc, suffix)
         check_same_run(cfg, run_dir)
+        if has_other_model(run_dir):
+            check_deviations(run_dir, stored_deviations(run_dir), {})
         forget_edited_modules(cfg)
         if _needs_no_copy(cfg, run_dir):
             check_same_inputs(cfg, run_dir)

@@ -11,12 +11,11 @@ from functools import cache
 from glob import escape
 from pathlib import Path
 
-from ..training.cell_names import with_cell_names
-
 from ..config import Config, read_config
 from ..core import UserError, expand, read_json
 from ..records import packed_run
 from ..storage import exists, glob, retry
+from ..training.cell_names import with_cell_names
 from ..training.run_code import current_edits, edit_tag
 
 # %% ../../nbs/jobs/run_names.ipynb #de7d0266

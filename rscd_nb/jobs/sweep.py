@@ -37,6 +37,7 @@ from ..signals import deferred_stops, stop_signals
 from .scoring import lacks_test_scores
 from ..parts import check_params
 from ..training.divergence import DIVERGED, has_diverged
+from ..training.run_code import has_other_model
 from ..wandb_log import replay_to_wandb
 
 # %% ../../nbs/jobs/55_sweep.ipynb #656b46b6
@@ -170,9 +171,9 @@ def finished(
 ) -> bool:
     "Tell whether a run of this configuration has a record for these GPUs, in its folder or packed, with the test scores that it asks for."
     if gpu_type is not None:
-        return finished_for_request(find_run(cfg, world_size, runs), "" if cfg.train.device == "cpu" else gpu_type, lambda folder: lacks_test_scores(cfg, folder) or has_diverged(folder))
+        return finished_for_request(find_run(cfg, world_size, runs), "" if cfg.train.device == "cpu" else gpu_type, lambda folder: lacks_test_scores(cfg, folder) or has_diverged(folder) or has_other_model(folder))
     run_dir = _folder(cfg, world_size, runs, network)
-    return ((run_dir / "record.json").is_file() or is_packed(run_dir)) and not lacks_test_scores(cfg, run_dir)
+    return ((run_dir / "record.json").is_file() or is_packed(run_dir)) and not lacks_test_scores(cfg, run_dir) and not has_other_model(run_dir)
 
 # %% ../../nbs/jobs/55_sweep.ipynb #54aee892
 def _is_divergence_current(cfg: Config, folder: Path) -> bool:
@@ -218,7 +219,7 @@ def run_in_turn(
         if i in todo:
             if len(deferred_stops) > earlier_stops:
                 raise _stopped(len(todo) - todo.index(i), len(todo))
-            logger.info(f"run {todo.index(i) + 1} of {len(todo)}: {sweep.words(i)}")
+            logger.info(f"run {i} ({len(todo) - todo.index(i)} to train): {sweep.words(i)}")
         elif not (run_dir := _folder(cfg, nproc, runs, network)).exists():
             if cfg.data.test:
                 logger.warning(f"{run_dir.name} is packed without its model, so data.test cannot add scores to it")

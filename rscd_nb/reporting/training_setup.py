@@ -30,6 +30,7 @@ from .blocks import Block, Table, paragraph
 from .custom_parts import params_text, part_blocks, part_of
 from .effective_settings import differing, effective_settings
 from .run_set import RunSet, about, either, using
+from ..training.run_code import recorded_edits
 
 # %% ../../nbs/reporting/training_setup.ipynb #0e6926f8
 def model_name(factors: dict) -> str:
@@ -87,7 +88,11 @@ def _loss_text(rows: Sequence[Row]) -> str:
     return paragraph(
         f"The training loss is {' or '.join(dict.fromkeys(loss or f'cross-entropy{smoothing}' for loss in losses))}.",
         about(rows, "logit_adjustment", "Logits are adjusted for each worker's classes (τ = {logit_adjustment})."),
-        about(rows, "weight_by_shard", "Workers are weighted by the sizes of their shards."),
+        about(
+            rows,
+            lambda factors: factors["weight_by_shard"] is True,
+            "Workers are weighted by the sizes of their shards.",
+        ),
         *(about(rows, lambda f, mode=mode: f["sync_bn"] == mode, text) for mode, text in _SYNC_BN.items()),
         about(rows, "fix_bn", "The BatchNorm statistics are frozen after epoch {fix_bn} (FixBN)."),
     )
@@ -200,7 +205,7 @@ def _software_text(report: RunSet) -> str:
 def _edits_text(rows: Sequence[Row]) -> str:
     sentences = []
     for first, *_ in grouped((row for row in rows if row.factors["code"]), lambda row: row.factors["code"]):
-        names = listed([plain(name.rpartition(".")[2]) for name in first.all_runs[0].record["edits"]])
+        names = listed([plain(name.rpartition(".")[2]) for name in recorded_edits(first.all_runs[0].record)])
         sentences.append(f"The code {first.factors['code']} has edits of {names}.")
     sources = len({row.factors["source"] for row in rows})
     versions = f"The runs used {sources} versions of the package's training code." * (sources > 1 and not sentences)

@@ -28,7 +28,8 @@ from ..algorithms.strategy import Parallel
 from ..distributed.comm.process_group import raise_on_all_ranks
 from ..randomness import get_random_state, set_random_state
 from ..storage import StorageError, best_effort, exists, glob, ignoring_damage, is_file, read_bytes, retry, sync_folder
-from .run_code import changes_in_words, current_edits, stored_edits
+from .deviations import LAYERS
+from .run_code import changes_in_words, current_edits, stored_deviations, stored_edits
 
 # %% ../../nbs/training/42_checkpoint.ipynb #4c4c7b55
 def _size(state: dict) -> int:  # bytes
@@ -157,6 +158,9 @@ def _renewed(state: dict) -> dict:
     return state
 
 # %% ../../nbs/training/42_checkpoint.ipynb #8be0e98c
+_OTHER_MODEL = "it is from a different model"
+
+
 def read_state(
     path: Path,  # of a worker's file
     parallel: Parallel,  # that is to go on from it
@@ -180,7 +184,7 @@ def read_state(
         if state["steps"] != step:
             return None, f"it is from step {state['steps']}"
         if {name: t.shape for name, t in state["model"].items()} != shapes:
-            return None, "it is from a different model"
+            return None, _OTHER_MODEL
         return state, ""
     except Exception as e:  # whatever is in the file: damage has many forms
         if isinstance(e, (MemoryError, torch.OutOfMemoryError)) or "can't allocate memory" in str(e):
@@ -252,6 +256,8 @@ def load_checkpoint(
         dist.all_gather_object(damaged, state is None and f"{path} ({why})")
         if not any(damaged):
             break
+        if all(_OTHER_MODEL in str(one) for one in damaged):
+            raise UserError(f"{path.parent} is from a different model; resume with the model that was trained, or train in another folder.")
         state = None
         logger.warning(f"damaged: {', '.join(filter(None, damaged))}; trying an older checkpoint")
     else:
@@ -287,6 +293,20 @@ def save_model(
     return save(run_dir / "checkpoints" / "model.pt", state)
 
 # %% ../../nbs/training/42_checkpoint.ipynb #192240b1
+def _read_model(path: Path) -> dict:  # raises UserError
+    try:
+        state = torch.load(_content(path), map_location="cpu", weights_only=True)
+        return {key: state[key] for key in ("weights", "classes", "train")}
+    except (OSError, RuntimeError, ValueError, LookupError, TypeError, EOFError, pickle.UnpicklingError) as e:
+        raise UserError(f"{path} is damaged ({type(e).__name__}, {path.stat().st_size} bytes); delete the run's folder and train it again.") from None
+
+
+def _is_other_network(run_dir: Path) -> bool:
+    "Whether the configured model may compute something else than the one that was trained."
+    record = run_dir / "record.json"
+    return LAYERS in (stored_deviations(run_dir) or {}) and not (is_file(record) and read_json(record).get("loads_as_configured"))
+
+
 def load_model(
     run_dir: str | Path,  # a finished run
 ) -> tuple[nn.Module, list[str]]:  # the model on the CPU in evaluation mode, and its classes; raises UserError
@@ -296,17 +316,19 @@ def load_model(
         raise UserError(f"there is no {path}; give the folder of a run that has been validated at least once.")
     then, now = ({name: digest for name, digest in edits.items() if name.startswith("models.")} for edits in (stored_edits(Path(run_dir)) or {}, current_edits()))
     changed = (words := changes_in_words(then, now)) and f"the code of {words} has changed since {run_dir} was trained"
-    state = None
+    state = _read_model(path)
+    other_model = UserError(f"{run_dir} was trained with another model than its configuration builds; build that model, and load torch.load({str(path)!r}, weights_only=True)['weights'] into it.")
+    if _is_other_network(Path(run_dir)):
+        raise other_model
     try:
-        state = torch.load(_content(path), map_location="cpu", weights_only=True)
         if is_from_cell(name := state["train"]["model"]) and not Path(name.rpartition(":")[0]).is_file():  # on another machine
             state["train"]["model"] = str(Path(run_dir) / "own" / f"model-{Path(name).name}")
         model = make_model(TrainConfig.model_validate(state["train"]), len(state["classes"]))
         model.load_state_dict(state["weights"])
-    except (OSError, RuntimeError, ValueError, KeyError, EOFError, pickle.UnpicklingError) as e:
-        if changed and state:
+    except (RuntimeError, ValueError, KeyError):
+        if changed:
             raise UserError(f"{changed}, and its weights do not fit the model; restore the code to load them.") from None
-        raise UserError(f"{path} is damaged ({type(e).__name__}, {path.stat().st_size} bytes); delete the run's folder and train it again.") from None
+        raise other_model from None
     if changed:
         logger.warning(f"warning: {changed}; the model is built with the present code")
     return model.eval(), state["classes"]
@@ -321,8 +343,9 @@ def load_scored(
     path = run_dir / "checkpoints" / "model.pt"
     if scored is None and not is_file(path):  # only the record was kept
         return logger.warning(f"warning: there is no {path}, so the model keeps its initial weights; delete {run_dir} to train it again")
+    weights = _read_model(path)["weights"] if scored is None else scored.state_dict()
     try:
-        model.load_state_dict(torch.load(_content(path), map_location="cpu", weights_only=True)["weights"] if scored is None else scored.state_dict())
-    except (OSError, RuntimeError, ValueError, KeyError, EOFError, pickle.UnpicklingError) as e:
-        raise UserError(f"{path} is damaged or holds another model ({type(e).__name__}); train in another folder, or delete {run_dir}.") from None
+        model.load_state_dict(weights)
+    except RuntimeError:
+        raise UserError(f"{path} holds another model; pass the model that was trained, or train in another folder.") from None
     model.eval()

@@ -12,13 +12,15 @@ from collections.abc import Generator
 from contextlib import ExitStack, contextmanager, nullcontext
 from pathlib import Path
 from typing import Any, Self
+from weakref import WeakKeyDictionary, ref
 
 import torch
 from loguru import logger
-from .cell_names import with_cell_names
 from torch import nn
 
+from ..algorithms.allreduce import detach_ddp
 from ..algorithms.rule_strategy import WorldWithShards
+from ..algorithms.shared_statistics import unsynchronize
 from ..algorithms.simulate import make_workers
 from ..algorithms.strategy import Parallel
 from ..config import Config, TrainConfig, save_config
@@ -30,13 +32,22 @@ from ..models.resnet50 import make_model
 from ..models.weights import load_weights
 from ..parts import docstrings
 from ..randomness import get_random_state, seed_all, seeded_by, set_random_state, worker_seed
-from ..storage import glob, ignoring_damage
+from ..storage import glob, ignoring_damage, read_bytes
+from .cell_names import with_cell_names
 from .checkpoint import images_of, load_scored, peek
 from .checks import check_ranks_agree, make_run_dir, plan
+from .deviations import changes, fingerprint, settle_deviations, shard_fingerprint
 from .own_files import forget_edited_modules, keep_files
 from .part_inputs import watch_inputs
 from .pauses import Stopwatch
-from .run_code import changes_in_words, current_edits, keep_edits, log_edits, warn_of_unused_edits
+from rscd_nb.training.run_code import (
+    changes_in_words,
+    current_edits,
+    keep_edits,
+    log_edits,
+    stored_deviations,
+    warn_of_unused_edits,
+)
 from .run_summary import log_plan
 from .run_warnings import doubts_about_copies
 from .same_run import check_same_inputs, check_same_run, config_to_resume, finished_record
@@ -90,6 +101,21 @@ def _keep_channels_last(model: nn.Module, run_dir: Path) -> None:
                 set_memory_format(model, torch.channels_last)
 
 # %% ../../nbs/training/run.ipynb #fa43d5a0
+_run_of: WeakKeyDictionary[Parallel, ref] = WeakKeyDictionary()
+
+
+def _latest_attempt(run_dir: Path) -> list[bytes]:
+    return [read_bytes(path) for path in glob(run_dir, "state.json")]
+
+
+def check_owner(run: "Run", parallel: Parallel) -> None:
+    "Raise `UserError` if a strategy was made by another run."
+    if _run_of.get(parallel, lambda: run)() is not run:
+        raise UserError(
+            "parallel belongs to an earlier run; pass the result of this run's wrap, or run all cells again."
+        )
+
+# %% ../../nbs/training/run.ipynb #ec71a600
 class Run:
     "One worker's part in an experiment. Creating it checks the configuration, and reads and partitions the data."
 
@@ -117,30 +143,52 @@ class Run:
         self.duplicates: list[str] = []  # warnings about images that are in both splits
         self._pretrained, self._is_open, self._edits = "", False, current_edits()
         self.on_error = ExitStack()  # callbacks that free resources when training ends early
+        self._attempt, self._shards = _latest_attempt(self.folder), self._shard_fingerprint()
+        self._configured: dict[str, str] = {}  # the fingerprint of the model from `build_model`
+        self._wrapped: dict[str, str] = {}  # and that of the given model, after `wrap`
+
+    def _shard_fingerprint(self) -> dict[str, str]:
+        return shard_fingerprint(self.plan.shards, self.plan.data.train.labels)
+
+    def _follow_folder(self) -> None:
+        "Check the folder again, if it has changed since this run was created."
+        if _latest_attempt(make_run_dir(self.folder)) != self._attempt:
+            check_same_run(self._given, self.folder)
+            self.record = finished_record(self.folder, self.plan)
 
     def build_model(self) -> nn.Module:
         "The configured model, with the same initial weights on every worker."
         model = make_model(self.cfg.train, len(self.plan.data.classes))
         self._pretrained = load_weights(model, self.cfg.train)
+        self._configured = fingerprint(model)
         return model
 
     def wrap(
         self,
-        model: nn.Module,  # from `build_model`
+        model: nn.Module,  # from `build_model`; any other is recorded as a deviation
     ) -> Parallel:  # raises UserError on all ranks
         "Connect to the other workers, and wrap the model in the configured strategy. Follow it by `with run:`."
         if hasattr(self, "track"):
             raise UserError("this run has already been started; create a new Run, or run all cells again.")
+        self._follow_folder()
         size = sum(p.numel() for p in model.parameters() if p.requires_grad)
         if self.record and self.record["parameters"] != size:
             raise UserError(
                 f"{self.folder} was trained with a model of {self.record['parameters']} parameters, not {size}; "
-                "train in another folder, or delete this one."
+                "choose another folder or train.name, or rename that folder."
             )
         _connection.close()  # a notebook may have left an earlier run open
+        unsynchronize(model)
+        detach_ddp(model)
+        model.zero_grad()
+        if not self._configured:
+            self.build_model()
+        if deviations := changes(self._configured, fingerprint(model)):
+            self._pretrained = ""
         t, steps_per_epoch = self.cfg.train, self.plan.steps_per_epoch
         steps = 0 if self.record else int(min(t.max_steps or math.inf, t.epochs * steps_per_epoch))
         self.track, self.model = Tracker(self.cfg, self.folder, self.world, steps), model
+        self.track.deviations = deviations
         with ExitStack() as stack:
             stack.enter_context(_closing(self.track))
             stack.enter_context(process_group(self.world, t.timeout))
@@ -153,8 +201,16 @@ class Run:
                 gather(None)
             stack.callback(setattr, self, "_is_open", False)
             _connection.push(stack.pop_all())
-        self._is_open = True
+        self._is_open, self._wrapped, _run_of[parallel] = True, fingerprint(model), ref(self)
         return parallel
+
+    def _record_deviations(self) -> None:
+        "Add the changes since `wrap`, and compare them with the folder's. All ranks have rank 0's weights."
+        later = changes(self._wrapped | self._shards, fingerprint(self.model) | self._shard_fingerprint())
+        now = gather(self.track.deviations | later)[0]
+        with raise_on_all_ranks():
+            stored, has_results = stored_deviations(self.folder), bool(images_of(self.folder))
+            self.track.deviations = settle_deviations(self.folder, stored, now, has_results)
 
     def _announce(self) -> None:
         "Write the configuration and the partition, compare them between workers, and log what is about to happen."
@@ -203,6 +259,10 @@ class Run:
         if words := changes_in_words(self._edits, current_edits()):
             _connection.close()
             raise UserError(f"the code of {words} has changed since this run was created; run all cells again.")
+        with ExitStack() as on_error:
+            on_error.push(_connection)
+            self._record_deviations()
+            on_error.pop_all()
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, traceback: Any) -> None:

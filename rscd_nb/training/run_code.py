@@ -33,7 +33,9 @@ from rscd_nb.chapters import (
 )
 from ..config import DataConfig
 from ..core import UserError, read_json, write_atomic, writing
-from ..storage import retry
+from ..files import project_folder
+from ..records import packed_run
+from ..storage import exists, glob, retry
 
 # %% ../../nbs/training/run_code.ipynb #6ec75d4c
 def _file_of(value: Any) -> str:
@@ -210,6 +212,34 @@ def stored_edits(run_dir: Path) -> dict[str, str] | None:
         with suppress(UserError, OSError):  # damage is reported by those who need the file
             return read_json(run_dir / name).get("edits", default)
     return None
+
+
+def stored_deviations(run_dir: Path) -> dict[str, str] | None:
+    "How a run's model or shards differed from its configuration; None without results, or if it does not say."
+    for name in ["record.json", *["state.json"] * bool(glob(run_dir, "checkpoints/[ms]*"))]:  # model.pt or step-*
+        with suppress(UserError, OSError):
+            return read_json(run_dir / name).get("deviations")
+    return None
+
+
+def notebook_digest() -> str:
+    "A digest of the code in the experiment notebook that launched workers execute."
+    cells = read_json(project_folder() / "nbs/experiments/train.ipynb")["cells"]
+    return short_digest(["".join(cell["source"]) for cell in cells if cell["cell_type"] == "code"])
+
+
+def has_other_model(run_dir: Path) -> bool:
+    "Whether a run has finished with deviations that a launch would not repeat."
+    with suppress(UserError, OSError):
+        packed = None if exists(run_dir) else packed_run(run_dir)
+        record = packed.record if packed else read_json(run_dir / "record.json")
+        return bool(record.get("deviations")) and record.get("notebook") != notebook_digest()
+    return False
+
+
+def recorded_edits(record: dict) -> dict[str, str]:
+    "All that sets a run apart from others of its configuration: edited definitions, and deviations."
+    return record.get("edits", {}) | record.get("deviations", {})
 
 
 def keep_edits(run_dir: Path) -> None:

@@ -12,13 +12,13 @@ from contextlib import suppress
 from pathlib import Path
 
 from loguru import logger
-from .cell_names import with_cell_names
 
 from ..chapters import CHAPTERS
 from ..config import Config, read_config
 from ..core import UserError, read_json
 from ..distributed.comm.process_group import workers_may_change
 from ..storage import glob, ignoring_damage, is_file
+from .cell_names import with_cell_names
 from .checkpoint import images_of, peek
 from .checks import Plan
 from .metrics import how_to_mend

@@ -6,6 +6,7 @@
 __all__ = []
 
 # %% ../../nbs/training/trainer.ipynb #78984fdb
+import os
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import partial
@@ -27,6 +28,7 @@ from ..models.resnet50 import make_model
 from ..released import moved_method
 from .batch_split import images_of_workers, of_machines
 from .checkpoint import drop_checkpoints, save_model
+from .deviations import LAYERS, loads_as_configured
 from .divergence import record_divergence
 from .label_skew import suggest_more_rounds, suggest_sync_bn, weight_workers
 from .loaders import Loaders, gather_bad_images, local_shards, make_loaders
@@ -36,7 +38,8 @@ from .own_files import file_digests
 from .part_inputs import has_new_inputs, keep_inputs
 from .progress import is_batchnorm_fixed
 from .resuming import TrainState, resume
-from .run import Run
+from .run import Run, check_owner
+from .run_code import notebook_digest
 from rscd_nb.training.run_summary import (
     data_wait_warning,
     describe_run,
@@ -128,7 +131,13 @@ def _keep_new_inputs(run: Run, parallel: Parallel) -> None:
 def _describe(run: Run, parallel: Parallel, state: TrainState, input_files: dict[str, str]) -> dict:
     "The record without results. It does not communicate."
     record = describe_run(run.cfg, run.plan, parallel, run.provenance, state.took_part, run.folder.name)
-    record |= {"edits": run.track.edits, "hardware": " + ".join(state.hardware.names)}
+    record |= {
+        "edits": run.track.edits,
+        "deviations": run.track.deviations,
+        "hardware": " + ".join(state.hardware.names),
+    }
+    if run.track.deviations and "RSCD_LAUNCHER" in os.environ:
+        record["notebook"] = notebook_digest()
     if (unused := unused_settings(parallel)) is not None:
         record["unused_settings"] = sorted(unused)
     custom = {"own_files": file_digests(run.cfg, run.folder), "input_files": input_files, "docstrings": run.docstrings}
@@ -144,6 +153,7 @@ class Trainer:
     "The state of a connected run, restored from its newest checkpoint. All workers call its methods together."
 
     def __init__(self, run: Run, parallel: Parallel) -> None:
+        check_owner(run, parallel)
         self.run, self.parallel, self.cfg = run, parallel, run.cfg.train
         self.state = resume(run.folder, parallel, run.plan.data)
         self.progress = self.state.progress
@@ -240,6 +250,9 @@ class Trainer:
         record = _describe(run, parallel, self.state, _keep_inputs(run, parallel)) | self.state.hardware.summary()
         record |= results_of(run.cfg, run.plan, self.history, bad, run.watch.seconds(), self.progress.data_wait_share)
         record |= scores
+        if LAYERS in run.track.deviations:
+            model = parallel.models[0] if self._scored is None else self._scored
+            record["loads_as_configured"] = loads_as_configured(model, self.cfg, len(run.plan.data.classes))
         if "unused_settings" in record:
             record["unused_settings"] = sorted(set.intersection(*gather(unused_settings(parallel))))
         with raise_on_all_ranks():  # no worker reports success before the record is there
