@@ -123,10 +123,16 @@ def _syntax(code: CodeType) -> str:
 
 
 def function_digest(function: FunctionType) -> str:
-    "A digest of a function's own code, without the variables that it uses."
+    "A digest of a function's own code, and of the numbers among its variables."
     from rscd_nb.torch_patches import code_and_globals
 
-    return value_digest(code_and_globals(function)[0], parts_of=_portable_parts)
+    code, namespace = code_and_globals(function)
+    values = [*map(namespace.get, sorted(global_names(code))), *(function.__defaults__ or ())]
+    with suppress(ValueError):  # a variable of the closure is not assigned yet
+        values += [cell.cell_contents for cell in function.__closure__ or ()]
+    return value_digest(
+        [code, *(value for value in values if isinstance(value, int | float))], parts_of=_portable_parts
+    )
 
 
 def _portable_parts(value: Any) -> Any:

@@ -11,11 +11,12 @@ import re
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from itertools import product
+from statistics import multimode
 from typing import Any
 
 from .number_format import counted
 from .runs import Run, grouped, method_name, repetitions, seeds_of, table_names
-from .statistics import best_learning_rate
+from .statistics import best_learning_rate, rates_run_with
 from ..config import OWN, TrainConfig, last_name
 from ..core import is_own, parse_network, rate_name
 from ..methods import BASELINES, in_words, keeps_loss_weights, plot_order
@@ -339,7 +340,12 @@ def rate_searches(rows: Iterable[Row]) -> list[list[Row]]:
 def _at_best_rate(search: Sequence[Row]) -> Row:
     least = min(row.rank[0] for row in search)  # the share of diverged seeds
     rows = {row.factors["lr"]: row for row in search if row.rank[0] == least}
-    return rows[best_learning_rate({lr: {seeds_of(run): run.top1 for run in row.runs} for lr, row in rows.items()})]
+    top1 = {lr: {seeds_of(run): run.top1 for run in row.runs} for lr, row in rows.items()}
+    searched = rates_run_with(top1, multimode(seed for runs in top1.values() for seed in runs)[:1])
+    shared = set.intersection(*({*top1[lr]} for lr in searched))
+    best = best_learning_rate({lr: top1[lr] for lr in searched}, shared)
+    others = [row for lr, row in rows.items() if lr not in searched]  # of other seeds, so only their means compare
+    return min([rows[best], *others], key=lambda row: row.rank)
 
 
 def at_best_rates(rows: Iterable[Row]) -> list[Row]:

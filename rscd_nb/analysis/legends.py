@@ -32,7 +32,7 @@ def _settings(folder: Path) -> dict[str, Any]:
     workers, network = (int(named[1]), named[2]) if named else (record.get("world_size"), record.get("network"))
     launch = {"workers": cfg.train.simulate or workers, "network": network, "simulate": bool(cfg.train.simulate)}
     edits = recorded_edits(record) or (stored_edits(folder) or {}) | (stored_deviations(folder) or {})
-    names = ", ".join([name.split(".", 2)[2] for name in edits][:2])
+    names = ", ".join([name.split(".", 2)[-1] for name in edits][:2])
     code = f"{edit_tag(edits)} ({names}{', ...' * (len(edits) > 2)})" if edits else "as shipped"
     keys = {key: value for half in ("train", "data") for key, value in cfg.public[half].items()}
     keys = {key: value for key, value in keys.items() if key not in ("params", "test", "worker_images")}

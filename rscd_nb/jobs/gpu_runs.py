@@ -15,9 +15,8 @@ from pathlib import Path
 
 from loguru import logger
 
-from ..core import UserError, is_held, read_json
+from ..core import Lock, UserError, is_held, read_json
 from ..distributed.comm.gpu_check import gpu_status
-from ..locks import ClusterLock
 from ..records import packed_run, packed_runs
 from ..storage import exists, glob, is_file, make_folder
 from ..training.divergence import DIVERGED
@@ -94,9 +93,9 @@ def claim_folder(
         if gpu:
             with suppress(OSError):  # the launcher reports a folder that cannot be written
                 make_folder(first.parent)
-                with ClusterLock(_lock(first, "choice")):
+                with Lock(_lock(first, "choice")):
                     folder = begun or folder_for_gpu(first, gpu)
-                    stack.callback((claim := ClusterLock(_lock(folder, _tag(gpu)))).release)
+                    stack.callback((claim := Lock(_lock(folder, _tag(gpu)))).release)
                     claim.take()
             if folder != first and not exists(folder):
                 logger.info(f"{first.name} is a run on other hardware; the run on {gpu} is {folder.name}")

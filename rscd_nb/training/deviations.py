@@ -11,6 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 from types import FunctionType
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import numpy as np
 import torch
@@ -24,6 +25,7 @@ from ..core import UserError
 from ..models.probes import copy_of
 from ..models.resnet50 import make_model
 from ..randomness import fork_random_state
+from ..storage import is_file
 
 # %% ../../nbs/training/deviations.ipynb #8724f6d5
 LAYERS, WEIGHTS, FROZEN, SHARDS = "layers", "initial weights", "frozen parameters", "shards"
@@ -34,7 +36,8 @@ def _is_setting(value: Any) -> bool:
 
 
 def _code_of(layer: nn.Module) -> list[str]:
-    hooks = layer._forward_pre_hooks, layer._forward_hooks, layer._backward_hooks
+    hooks: list[Any] = [layer._forward_pre_hooks, layer._forward_hooks, layer._backward_hooks]
+    hooks += [p._backward_hooks or {} for p in layer.parameters(recurse=False)]
     added = [*(hook for some in hooks for hook in some.values()), *filter(callable, vars(layer).values())]
     methods = [
         value for kind in type(layer).__mro__ for value in vars(kind).values() if isinstance(value, FunctionType)
@@ -54,12 +57,16 @@ def _describe(layer: nn.Module) -> list:
     return [type(layer).__name__, sorted(item for item in public if _is_setting(item[1])), shapes, _code_of(layer)]
 
 # %% ../../nbs/training/deviations.ipynb #5d97e662
+def _layer_digest(model: nn.Module) -> str:
+    layers = [(name, _describe(layer)) for name, layer in model.named_modules(remove_duplicate=False)]
+    return short_digest([layers, len([*model.parameters()])])  # tied parameters count once
+
+
 def fingerprint(model: nn.Module) -> dict[str, str]:
     "Digests of a model's layers, of its weights and buffers, and of which parameters are trained."
     tensors = [t for t in model.state_dict().values() if isinstance(t, Tensor) and t.numel()]
-    layers = [(name, _describe(layer)) for name, layer in model.named_modules(remove_duplicate=False)]
     return {
-        LAYERS: short_digest([layers, len([*model.parameters()])]),  # tied parameters count once
+        LAYERS: _layer_digest(model),
         WEIGHTS: short_digest([value_digest(t.to_dense()) for t in tensors]),
         FROZEN: short_digest([name for name, p in model.named_parameters() if not p.requires_grad]),
     }
@@ -71,9 +78,28 @@ def shard_fingerprint(shards: Sequence[np.ndarray], labels: np.ndarray) -> dict[
 
 
 def changes(before: dict[str, str], now: dict[str, str]) -> dict[str, str]:
-    "The digests that differ. Other layers imply other weights, which would set the seeds of one model apart."
+    "The digests that differ. That of the weights would set the seeds of one model apart, so a word replaces it."
     found = {key: digest for key, digest in now.items() if before[key] != digest}
-    return {key: digest for key, digest in found.items() if not (key == WEIGHTS and LAYERS in found)}
+    return found | {WEIGHTS: "custom"} if found.pop(WEIGHTS, None) and LAYERS not in found else found
+
+# %% ../../nbs/training/deviations.ipynb #c2fc3263
+_trained: WeakKeyDictionary[nn.Module, tuple[dict[str, str], str]] = WeakKeyDictionary()
+
+
+def note_training(model: nn.Module, before: dict[str, str]) -> None:
+    "Remember a model's fingerprint before its first training, and its layers after the latest."
+    first, layers = _trained.get(model, (before, ""))
+    _trained[model] = first if layers == before[LAYERS] else before, _layer_digest(model)
+
+
+def deviations_of(model: nn.Module, configured: dict[str, str]) -> dict[str, str]:
+    "How a model differs from the one with the `configured` fingerprint."
+    now = fingerprint(model)
+    first, layers = _trained.get(model, (now, ""))
+    if now[LAYERS] == layers:
+        now[LAYERS] = first[LAYERS]
+    is_trained = now[WEIGHTS] not in (first[WEIGHTS], configured[WEIGHTS])
+    return changes(configured, now) | ({WEIGHTS: now[WEIGHTS]} if is_trained else {})
 
 # %% ../../nbs/training/deviations.ipynb #51c749e3
 def _in_words(deviations: dict[str, str]) -> str:
@@ -100,9 +126,9 @@ def settle_deviations(
 ) -> dict[str, str]:  # raises UserError
     "The deviations to record. Logs one warning if there are any."
     check_deviations(run_dir, stored, now)
-    if stored is None:  # a new run, or one from before they were recorded
+    if stored is None and not is_file(run_dir / "record.json"):  # a new run, or one from before they were recorded
         stored = {key: digest for key, digest in now.items() if not (has_results and key == WEIGHTS)}
-    if stored != now:
+    if (stored := stored or {}) != now:
         logger.warning(f"{run_dir} has results already, whose weights replace those of the given model")
     elif now:
         logger.warning(

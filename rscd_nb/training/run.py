@@ -36,7 +36,14 @@ from ..storage import glob, ignoring_damage, read_bytes
 from .cell_names import with_cell_names
 from .checkpoint import images_of, load_scored, peek
 from .checks import check_ranks_agree, make_run_dir, plan
-from .deviations import changes, fingerprint, settle_deviations, shard_fingerprint
+from rscd_nb.training.deviations import (
+    changes,
+    deviations_of,
+    fingerprint,
+    note_training,
+    settle_deviations,
+    shard_fingerprint,
+)
 from .own_files import forget_edited_modules, keep_files
 from .part_inputs import watch_inputs
 from .pauses import Stopwatch
@@ -183,7 +190,7 @@ class Run:
         model.zero_grad()
         if not self._configured:
             self.build_model()
-        if deviations := changes(self._configured, fingerprint(model)):
+        if deviations := deviations_of(model, self._configured):
             self._pretrained = ""
         t, steps_per_epoch = self.cfg.train, self.plan.steps_per_epoch
         steps = 0 if self.record else int(min(t.max_steps or math.inf, t.epochs * steps_per_epoch))
@@ -269,5 +276,6 @@ class Run:
         callbacks = self.on_error.pop_all()
         with callbacks if error else nullcontext():
             _connection.__exit__(kind, error, traceback)
+        note_training(self.model, self._wrapped)
         if isinstance(error, KeyboardInterrupt):
             raise _interruption(self.folder) from None

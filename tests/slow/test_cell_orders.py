@@ -12,6 +12,7 @@ import torch
 from own_parts import SMALL, write_project
 
 from rscd_nb.analysis.factors import rows_of
+from rscd_nb.analysis.legends import run_labels
 from rscd_nb.analysis.runs import load_runs
 from rscd_nb.config import Config
 from rscd_nb.core import UserError
@@ -110,6 +111,15 @@ def test_edited_cell(execute, edit, key, loads):
         with pytest.raises(UserError, match="trained with another model") as raised:
             load_model(names["folder"])
         assert "delete" not in str(raised.value)
+
+
+@pytest.mark.parametrize("edit", [OWN, "next(model.parameters()).data.mul_(2)"])
+def test_seeds_share_a_row_but_a_trained_model_does_not(execute, edit):
+    for seed in (0, 1):
+        execute(f"seed = {seed}", CONFIGURE, DATA, MODEL, edit, WRAP, FIT)
+    execute("seed = 2", CONFIGURE, DATA, WRAP, FIT)
+    assert sorted(len(row.runs) for row in rows_of(load_runs("runs"))) == [1, 2]
+    assert "initial weights" in run_labels(sorted(Path("runs").glob("images*")))[-1]
 
 
 def test_folder_that_was_deleted_between_cells(execute):
