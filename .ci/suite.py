@@ -140,10 +140,9 @@ def tests_up_to(tier: str) -> list[Test]:
 def tests_of(what: str) -> list[Test]:
     """The tests of "quick", "ci", "all", "rest", "distributed" or "versions"."""
     if what == "versions":
+        quick = [test for test in tests_of("quick") if test.name != "lint"]  # it checks against the pinned type stubs
         runs = [test for test in tests_up_to(SLOW) if test.name in ("slow/default_run", "slow/wandb")]
-        return list(
-            {(test.file, test.name): test for test in tests_of("quick") + runs + tests_of("distributed")}.values()
-        )
+        return list({(test.file, test.name): test for test in quick + runs + tests_of("distributed")}.values())
     tests = tests_up_to({"quick": QUICK, "ci": SLOW}.get(what, NIGHTLY))
     if what == "distributed":
         return [test for test in tests if re.match(DISTRIBUTED, test.name)]
