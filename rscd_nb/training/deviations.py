@@ -129,10 +129,10 @@ def settle_deviations(
     if stored is None and not is_file(run_dir / "record.json"):  # a new run, or one from before they were recorded
         stored = {key: digest for key, digest in now.items() if not (has_results and key == WEIGHTS)}
     if (stored := stored or {}) != now:
-        logger.warning(f"{run_dir} has results already, whose weights replace those of the given model")
+        logger.warning(f"WARNING: {run_dir} has results already, whose weights replace those of the given model")
     elif now:
         logger.warning(
-            f"this run has {_in_words(now)}, and is recorded as different; "
+            f"WARNING: this run has {_in_words(now)}, and is recorded as different; "
             "to train the configuration, run all cells in order, with the unchanged result of run.build_model()"
         )
     return stored

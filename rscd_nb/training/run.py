@@ -225,7 +225,6 @@ class Run:
             warn_of_unused_edits()
         log_edits()
         if all(gather(bool(self.record))):
-            logger.info(f"{self.folder} has finished already; delete the folder to run it again")
             return
         self.record = None  # machines with folders of their own finish it together, from the last checkpoint
         with raise_on_all_ranks():
@@ -270,6 +269,8 @@ class Run:
             on_error.push(_connection)
             self._record_deviations()
             on_error.pop_all()
+        if self.record:
+            logger.info(f"{self.folder} has finished already; delete the folder to run it again")
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, traceback: Any) -> None:
