@@ -28,6 +28,10 @@ class FailingFile(io.FileIO):
 
     check: Callable[[str], None] = staticmethod(lambda kind: None)
 
+    def read(self, size: int = -1) -> bytes:  # from Python 3.14 on, `Path.read_bytes` is unbuffered
+        self.check("read")
+        return super().read(size)
+
     def readall(self) -> bytes:
         self.check("read")
         return super().readall()

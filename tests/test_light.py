@@ -24,6 +24,10 @@ class Present(PathFinder):  # some packages are as if they were not installed
     def find_spec(cls, name, path=None, target=None):
         return None if name.partition(".")[0] in ABSENT else PathFinder.find_spec(name, path, target)
 
+    @staticmethod
+    def find_distributions(*args, **kwargs):  # torch imports optree if it finds its metadata
+        return (found for found in PathFinder.find_distributions(*args, **kwargs) if found.name not in ABSENT)
+
 
 sys.meta_path[sys.meta_path.index(PathFinder)] = Present
 
