@@ -6,9 +6,10 @@
 __all__ = []
 
 # %% ../../../nbs/distributed/comm/neighbors.ipynb #524d9c27
+import math
 import zlib
 from collections import deque
-from collections.abc import Callable, Container, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -97,6 +98,31 @@ def check_agreement(headers: Mapping[int, Header]) -> None:
                 f"but worker {peer} {theirs}; make the same calls in the same order on all workers."
             )
 
+# %% ../../../nbs/distributed/comm/neighbors.ipynb #882fc3b1
+def message_bytes(dtype: torch.dtype, shape: Sequence[int]) -> int:
+    "The size of a tensor as it is sent."
+    return math.ceil(math.prod(shape) / 8) if dtype == torch.bool else math.prod(shape) * dtype.itemsize
+
+
+def _packed(tensor: Tensor) -> Tensor:
+    if tensor.dtype != torch.bool:
+        return tensor
+    bits = torch.nn.functional.pad(tensor.flatten().to(torch.uint8), (0, -tensor.numel() % 8)).view(-1, 8)
+    return (bits << torch.arange(8, dtype=torch.uint8, device=bits.device)).sum(1, dtype=torch.uint8)
+
+
+def _receive_buffer(header: Header, device: torch.device) -> Tensor:
+    if header.dtype != torch.bool:
+        return torch.empty(header.shape, dtype=header.dtype, device=device)
+    return torch.empty(message_bytes(header.dtype, header.shape), dtype=torch.uint8, device=device)
+
+
+def _unpacked(message: Tensor, header: Header) -> Tensor:
+    if header.dtype != torch.bool:
+        return message
+    bits = message[:, None] >> torch.arange(8, dtype=torch.uint8, device=message.device) & 1
+    return bits.flatten()[: math.prod(header.shape)].bool().view(header.shape)
+
 # %% ../../../nbs/distributed/comm/neighbors.ipynb #15169ae7
 @dataclass
 class Call:
@@ -118,7 +144,7 @@ class Call:
         "The payload that this worker sends. An average counts as a ring all-reduce."
         if self.kind == "average" and self.own is not None:
             return self.own.nbytes * 2 * (world_size - 1) / world_size
-        return sum(tensor.nbytes for tensor in self.outbox.values())
+        return sum(message_bytes(tensor.dtype, tensor.shape) for tensor in self.outbox.values())
 
 # %% ../../../nbs/distributed/comm/neighbors.ipynb #004e9527
 class _Headers:
@@ -189,8 +215,8 @@ class NeighborExchange:
     def _send_and_receive(self, call: Call, theirs: dict[int, Header], is_async: bool) -> Callable[[], Any]:
         rank, device, tag = self._world.rank, self._world.device, zlib.crc32(repr(call.header()).encode()) % 2**30
         distinct = {id(t): t for t in (call.own, *call.outbox.values()) if t is not None}
-        sent = {key: t.to(self._via, copy=is_async) for key, t in distinct.items()}
-        inbox = {j: torch.empty(theirs[j].shape, dtype=theirs[j].dtype, device=self._via) for j in call.around.senders}
+        sent = {key: _packed(t).to(self._via, copy=is_async) for key, t in distinct.items()}
+        inbox = {j: _receive_buffer(theirs[j], self._via) for j in call.around.senders}
         transfers: list[tuple] = [(dist.irecv, t, j) for j, t in inbox.items()]
         transfers += [(dist.isend, sent[id(t)], j) for j, t in call.outbox.items()]
         batch = [dist.P2POp(op, sendable(t), j, self._group, tag) for op, t, j in transfers if t.numel()]
@@ -199,7 +225,7 @@ class NeighborExchange:
         def result() -> Any:
             self._headers.read(theirs, before=(call.step, call.number + 1))
             pending.wait()
-            arrived = {j: t.to(device) for j, t in inbox.items()}
+            arrived = {j: _unpacked(t.to(device), theirs[j]) for j, t in inbox.items()}
             if call.kind == "exchange":
                 return arrived
             return weighted_sum(call.around.weights, arrived | {rank: sent[id(call.own)].to(device)}, arrived)
