@@ -68,6 +68,8 @@ MORE_METHODS: dict[str, dict] = {  # that are timed where they are asked for
     "DDP by machines": settings_of("ddp-machines"),  # inside each first, then between them once
     "DDP by machines int4": settings_of("ddp-machines", wire="int4"),
     **{f"DiLoCo int4 {k} between machines": settings_of("diloco", between="machines", sync_every=k) for k in (8, 16)},
+    "DiLoCo int4 62 between machines": settings_of("diloco", between="machines", sync_every=62, outer_lr=1.0, outer_momentum=0.0),  # the study's local SGD
+    "DDP PowerSGD 8 accumulate 4": settings_of("powersgd", wire_rank=8, accumulate=4),
     "decent-dp alternating-exp-ring": settings_of("decent-dp", topology="alternating-exp-ring", optimizer="accum-adam"),  # the original study's
     "decent-dp alternating-exp-ring AdamW": settings_of("decent-dp", topology="alternating-exp-ring"),  # the other methods' optimizer
     "GossipDataParallel int2 ATC auto rounds": {"strategy": "data-parallel", "wire": "int2", "order": "atc", "rounds_per_step": "auto"},
@@ -85,7 +87,7 @@ def method_words(
     "The key of a method, as `in_words` gives it."
     if method["strategy"] in ("none", "inside", "ddp-machines"):
         return strategy_key(method["strategy"]) + (f" {method['wire']}" if "wire" in method else "")
-    return in_words(TrainConfig.model_validate(method).model_dump(mode="json"))
+    return in_words(TrainConfig.model_validate(method).model_dump(mode="json")) + (f" accumulate {method['accumulate']}" if "accumulate" in method else "")
 
 # %% ../../nbs/benchmarks/60_bench.ipynb #77a3ca26
 def bench_names(

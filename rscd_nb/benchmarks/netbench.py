@@ -25,13 +25,13 @@ from ..jobs.netlab import Network, measure_latency, measure_speed, network
 
 # %% ../../nbs/benchmarks/63_netbench.ipynb #549aae3a
 def _block(
-    net: Network, mbit: float | None, method: dict, base: dict, seconds: float, delays: np.ndarray, world, sleep: float, scale: int, dilation: float
+    net: Network, mbit: float | None, method: dict, base: dict, seconds: float, delays: np.ndarray, world, sleep: float, scale: int, dilation: float, likely: float = 0.0
 ) -> dict:
     "Time one method for about `seconds`; seconds per step (the slowest worker's) and this worker's bytes per step."
     import torch.distributed as dist
 
     from rscd_nb.benchmarks.sleeping import link_scale
-    from rscd_nb.benchmarks.steps import set_up, time_steps
+    from rscd_nb.benchmarks.steps import set_up, time_slow_steps, time_steps, warm_up_steps
 
     smaller = link_scale(scale, method.get("wire"))
     limit = mbit and mbit / smaller / dilation, smaller
@@ -39,12 +39,17 @@ def _block(
         net.limit(*limit) if method.get("sync_every") == "auto" else net.limit(None)  # auto measures it in the set-up
     dist.barrier()
     parallel, images, labels = set_up(method, base, world, sleep=dilation * sleep, scale=scale)
+    sent = net.bytes_sent(world.rank)
+    if is_slow := dilation > 1 and method.get("sync_every") != "auto" and dilation * likely * method.get("sync_every", 1) > seconds:
+        warm_up_steps(parallel, images, labels)
     dist.barrier()
     if world.rank == 0:
         net.limit(*limit)
     dist.barrier()
-    sent = net.bytes_sent(world.rank)
-    timed = time_steps(parallel, images, labels, seconds, dilation * delays[:, world.rank])
+    late = dilation * delays[:, world.rank]
+    timed = time_slow_steps(parallel, images, labels, 4 * seconds / (dilation * likely), late) if is_slow else time_steps(parallel, images, labels, seconds, late)
+    if is_slow and world.rank == 0:
+        net.limit(None)  # for the messages that are still under way
     if dilation > 1:
         timed |= {"seconds": timed["seconds"] / dilation, "dilation": dilation}
     parallel.close()
@@ -70,7 +75,7 @@ def _first_left(turns: list[tuple[float | None, int, str]], done: list[dict], al
 
 def _worker(
     net: Network, rates: list[float | None], methods: dict, base: dict, blocks: int, seconds: float, delays: np.ndarray, journal: Journal, title: str,
-    sleep: float, scale: int, dilations: dict[tuple[float | None, str], float],
+    sleep: float, scale: int, dilation: float, size: int,
 ) -> list[dict]:
     "All rates, all methods, in turns."
     import signal
@@ -88,7 +93,7 @@ def _worker(
     logger.remove()
     turns, speeds = _turns(rates, methods, blocks), {}
     with process_group(World.from_env("cpu"), 600) as world:
-        measure = lambda mbit, block, name: _block(net, mbit, methods[name], base, seconds, np.roll(delays, -100 * block, axis=0), world, sleep, scale, dilations[mbit, name])
+        measure = lambda mbit, block, name: _block(net, mbit, methods[name], base, seconds, np.roll(delays, -100 * block, axis=0), world, sleep, scale, dilation, likely_step(methods[name], sleep, size, world.size, mbit))
         if 0 < (done := len(journal.turns)) < len(turns):
             journal.keep(_first_left(turns, journal.turns, measure(*turns[done][:2], "compute only")["seconds"]), writes=world.rank == 0)
             if len(journal.turns) < done and world.rank == 0:
@@ -126,11 +131,11 @@ def likely_step(
     return alone + exchange / method.get("sync_every", 1)
 
 
-def _dilation(method: dict, sleep: float, size: int, workers: int, mbit: float | None, latency: float) -> float:
-    "The time dilation of a turn. Only a sleep and a limited bandwidth can be slowed down."
+def _dilation(sleep: float, workers: int, latency: float) -> float:
+    "The time dilation of a bench. A sleep and a bandwidth can be slowed down, but not a latency."
     from rscd_nb.benchmarks.sleeping import time_dilation
 
-    return time_dilation(likely_step(method, sleep, size, workers, mbit), workers / cores()) if sleep and mbit and not latency else 1.0
+    return time_dilation(workers / cores()) if sleep and not latency else 1.0
 
 
 def _base(model: str, crop: int, batch_size: int, per_machine: int = 1, width: int = 32) -> dict:
@@ -174,7 +179,6 @@ def bench_network(
     check_methods(methods, base, workers)
     size = seconds_alone(base, workers)[1] if sleep else 0
     scale = scale_for(size // 4) if sleep else 1
-    dilations = {(mbit, name): _dilation(method, sleep, size, workers, mbit, latency) for mbit in speeds for name, method in methods.items()}
     rng = np.random.default_rng(0)
     delays = np.zeros((1000, workers)) if straggle else np.zeros((0, workers))
     if straggle:
@@ -183,7 +187,7 @@ def bench_network(
     with network(workers, latency=latency, per_machine=per_machine) as net, circumstances(journal=(journal := Journal(kept))) as facts:
         if scale > 1:
             net.use_reno()
-        turns = net.run_workers(_worker, net, speeds, methods, base, blocks, seconds, delays, journal, title, sleep, scale, dilations)[0]
+        turns = net.run_workers(_worker, net, speeds, methods, base, blocks, seconds, delays, journal, title, sleep, scale, _dilation(sleep, workers, latency), size)[0]
     setting = {"workers": workers, "model": model, "crop": crop, "batch": batch, "threads": 1, "straggle": straggle, "latency": latency}
     setting |= ({"machines": machines} if machines else {}) | ({"width": width} if width != 32 else {})
     setting |= {"sleep": sleep, "scale": scale} if sleep else {}
@@ -215,7 +219,10 @@ def expected_seconds(
     (alone, size), total = seconds_alone(base, workers), 0.0
     for mbit, _, name in turns[done:]:
         step, every = likely_step(methods[name], sleep or alone, size, workers, mbit, latency), methods[name].get("sync_every", 1)
-        step *= _dilation(methods[name], sleep, size, workers, mbit, latency)
+        step *= (dilation := _dilation(sleep, workers, latency))
+        if dilation > 1 and every != "auto" and step * every > seconds:  # as `time_slow_steps` has it
+            total += 3 * dilation * sleep + step * (1 + max(every, 4 * seconds / step))
+            continue
         total += 0.3 + step * (1.5 * AUTO_STEPS if every == "auto" else max(2, every) + every + max(4, every, min(32, seconds / step)))  # as `time_steps` has it, and setting up
     return total
 

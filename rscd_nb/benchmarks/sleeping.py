@@ -35,12 +35,9 @@ def scaled_shape(weight: Tensor, scale: int, wire: str | None) -> list[int]:
     return [max(1, side // link_scale(scale, wire)) for side in sides]
 
 # %% ../../nbs/benchmarks/sleeping.ipynb #ba1e52f6
-_LONG_STEP = 1.5  # seconds, beside which the CPU time is small
-
-
-def time_dilation(step: float, workers_per_core: float) -> float:
-    "The factor by which to slow down a step of about so many seconds."
-    return max(1.0, min(2 * workers_per_core, _LONG_STEP / step)) if workers_per_core > 2 else 1.0
+def time_dilation(workers_per_core: float) -> float:
+    "The factor by which to slow down all steps of a benchmark."
+    return 2 * workers_per_core if workers_per_core > 2 else 1.0
 
 # %% ../../nbs/benchmarks/sleeping.ipynb #aef3aa29
 class _Sleep(torch.autograd.Function):

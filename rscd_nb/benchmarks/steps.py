@@ -12,6 +12,7 @@ import math
 import time
 import warnings
 from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
 import torch
@@ -19,7 +20,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from ..algorithms.allreduce import BUCKET_MB
+from ..algorithms.allreduce import BUCKET_MB, ROUNDED
 from ..algorithms.registry import make_parallel
 from ..algorithms.simulate import Alone
 from ..algorithms.strategy import Parallel
@@ -33,6 +34,7 @@ from ..distributed.comm.process_group import World, keep_group
 from ..distributed.data_parallel import GossipDataParallel
 from ..distributed.methods import HIERARCHICAL_BUCKET_MB, ddp_arguments, use_hierarchical
 from ..distributed.replica.options import rounds_for
+from ..distributed.streaming.fragment_format import load_kernels
 from ..models.resnet50 import make_model
 from ..training.train import check_shapes, check_training
 
@@ -200,6 +202,27 @@ def slowest(
 # %% ../../nbs/benchmarks/steps.ipynb #97d10a8d
 AUTO_STEPS = 128  # timed steps of an automatic schedule, after half as many in which it settles
 
+# %% ../../nbs/benchmarks/steps.ipynb #befb8a20
+def _seconds_per_step(
+    parallel: Parallel, images: Tensor, labels: Tensor, delays: Sequence[float], steps: int, lead: int = 0
+) -> float:
+    "Time some steps, after `lead` more that fill the pipeline: stopping in between would let it run empty."
+    dist.barrier()
+    began = clock(device := parallel.world.device)
+    for step in range(lead + steps):
+        if step == lead:
+            began = clock(device)
+        if len(delays):
+            time.sleep(delays[parallel.steps % len(delays)])
+        parallel.train_batch(images, labels)
+    return slowest(clock(device) - began, device) / steps
+
+
+def _period(parallel: Parallel) -> int:
+    "The steps after which a method repeats itself. Rounds may differ: some stay within a node."
+    topology = getattr(parallel, "topology", None)
+    return parallel.cfg.sync_every * (len(topology.rounds) if topology else 1)
+
 # %% ../../nbs/benchmarks/steps.ipynb #292bf526
 def time_steps(
     parallel: Parallel,  # a method around a new model, as `set_up` gives
@@ -210,25 +233,12 @@ def time_steps(
 ) -> dict:  # seconds a step (the slowest worker's), their number, and bytes a step by the method's own arithmetic
     "Time a method's steps; all workers together."
     every, device = parallel.cfg.sync_every, parallel.world.device
-
-    def run(steps: int, lead: int = 0) -> float:
-        "Seconds per step, after `lead` more that fill the pipeline: stopping in between would let it run empty."
-        dist.barrier()
-        began = clock(device)
-        for step in range(lead + steps):
-            if step == lead:
-                began = clock(device)
-            if len(delays):
-                time.sleep(delays[parallel.steps % len(delays)])
-            parallel.train_batch(images, labels)
-        return slowest(clock(device) - began, device) / steps
-
+    run = partial(_seconds_per_step, parallel, images, labels, delays)
     if every == "auto" or parallel.cfg.streams:  # the schedule settles first
         per_step = run(AUTO_STEPS, lead=AUTO_STEPS // 2)
         timed = {"seconds": per_step, "steps": AUTO_STEPS, "theory": parallel.bytes_sent / parallel.steps}
         return timed | {"schedules": parallel.schedules}
-    topology = getattr(parallel, "topology", None)
-    period = every * (len(topology.rounds) if topology else 1)  # rounds may differ: some stay within a node
+    period = _period(parallel)
     if is_gpu(device):  # NCCL connects two workers at their first message
         run(period)
     guess = run(2, lead=1) if every == 1 else run(every)  # the first step may compile kernels
@@ -258,3 +268,26 @@ def seconds_alone(
     finally:
         torch.set_num_threads(threads)
     return took * max(1.0, workers / cores()), sum(4 * p.numel() for p in model.parameters())
+
+# %% ../../nbs/benchmarks/steps.ipynb #c570b8a1
+def warm_up_steps(parallel: Parallel, images: Tensor, labels: Tensor) -> None:
+    "Take the steps that load kernels or send uncompressed messages."
+    if parallel.cfg.wire in ROUNDED:
+        load_kernels(parallel.cfg.wire)
+    for _ in range(3):
+        parallel.train_batch(images, labels)
+
+
+def time_slow_steps(
+    parallel: Parallel,  # with a fixed interval, after `warm_up_steps`
+    images: Tensor,
+    labels: Tensor,
+    steps: float,  # to time, about; at least one period is timed
+    delays: Sequence[float] = (),
+) -> dict:  # as `time_steps`
+    "Time whole periods of a method; all workers together."
+    block = _period(parallel) if _period(parallel) <= 32 else int(parallel.cfg.sync_every)
+    steps = block * max(1, round(steps / block))
+    lead = int(parallel.cfg.strategy != "allreduce")  # which leaves no message under way
+    seconds = _seconds_per_step(parallel, images, labels, delays, steps, lead)
+    return {"seconds": seconds, "steps": steps, "theory": parallel.bytes_sent / parallel.steps}
