@@ -293,6 +293,14 @@ website:
           - jobs/55_sweep.ipynb
           - jobs/machines.ipynb
           - jobs/progress.ipynb
+      - section: The simulated clock
+        contents:
+          - clock/replay.ipynb
+          - clock/pattern.ipynb
+          - clock/cluster.ipynb
+          - clock/recorder.ipynb
+          - clock/plans.ipynb
+          - clock/timeline.ipynb
       - section: Benchmarks
         contents:
           - benchmarks/60_bench.ipynb
@@ -303,7 +311,7 @@ website:
           - benchmarks/63_netbench.ipynb
           - benchmarks/64_timeline.ipynb
           - benchmarks/66_clusterbench.ipynb
-          - benchmarks/67_cost.ipynb
+          - benchmarks/simulated_steps.ipynb
           - benchmarks/68_scaling.ipynb
           - benchmarks/clusters.ipynb
           - benchmarks/language.ipynb
@@ -321,8 +329,12 @@ website:
           - analysis/stream_race.ipynb
           - analysis/road_surfaces.ipynb
           - analysis/headline.ipynb
+          - analysis/resnet_times.ipynb
+          - analysis/clock_check.ipynb
           - analysis/best_method.ipynb
           - analysis/mistakes.ipynb
+          - analysis/run_patterns.ipynb
+          - analysis/simulated_times.ipynb
           - analysis/training_time.ipynb
           - analysis/report_text.ipynb
           - analysis/report_markdown.ipynb
@@ -348,6 +360,7 @@ website:
           - reporting/summary.ipynb
           - reporting/answer.ipynb
           - reporting/curves.ipynb
+          - reporting/times.ipynb
           - reporting/effective_settings.ipynb
           - reporting/learning_rates.ipynb
           - reporting/latex.ipynb

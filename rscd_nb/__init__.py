@@ -43,9 +43,9 @@ _PACKAGES = {  # modules that can be imported without the name of their package,
     "training": "checkpoint track train",
     "jobs": "processes launch netlab slurmlab sweep",
     "launcher": "cluster",
-    "benchmarks": "bench loaderbench wirebench netbench timeline clusterbench cost scaling",
+    "benchmarks": "bench loaderbench wirebench netbench timeline clusterbench scaling",
     "analysis": "runs explore report advise study quickstart",
-    "legacy": "findings scale rates answers summary",
+    "legacy": "findings scale rates answers summary cost",
 }
 _HOMES = {
     f"{__name__}.{module}": f"{__name__}.{package}.{module}"
@@ -130,7 +130,8 @@ _MOVED |= {
 }
 _HOMES |= {f"{__name__}.{old}": f"{__name__}.{new}" for old, new in _MOVED.items()}
 _HOMES |= {  # these have left their package
-    f"{__name__}.analysis.{module}": f"{__name__}.legacy.{module}" for module in _PACKAGES["legacy"].split()
+    f"{__name__}.{'benchmarks' if module == 'cost' else 'analysis'}.{module}": f"{__name__}.legacy.{module}"
+    for module in _PACKAGES["legacy"].split()
 }
 
 

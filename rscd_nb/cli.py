@@ -619,10 +619,18 @@ def report(
     runs: Annotated[Path, typer.Option(parser=expand, help="Folder of runs.")] = Path("runs"),
     out: Annotated[Optional[Path], typer.Option(parser=expand, help="Folder for method.md, results.md, report.html and figures/ (default: RUNS/report).")] = None,
     readme: Annotated[Optional[Path], typer.Option(parser=expand, help="Markdown file whose sections Method and Results get the report. With this project's records, selects the study's pages and writes its whole README.")] = None,
+    network: Annotated[Optional[str], typer.Option(metavar="SPEED", help="Add simulated times, for this bandwidth and one-way latency of each machine, such as 1gbit+5ms. Needs --compute.")] = None,
+    compute: Annotated[Optional[str], typer.Option(metavar="TIME", help="A worker's compute time per step, such as 60ms.")] = None,
+    parameters: Annotated[Optional[str], typer.Option(metavar="COUNT", help="Scale the messages to a model of this size, such as 23.5e6.")] = None,
+    straggler: Annotated[Optional[str], typer.Option(metavar="RANK:FACTOR", help="Slow down one rank (0:2), or a random one in each step (random:3).")] = None,
 ):
     """Write Method and Results from finished runs.
 
-    Example: rscd report --runs runs
+    Examples:
+
+    rscd report --runs runs
+
+    rscd report --network 1gbit+5ms --compute 60ms --parameters 23.5e6 --straggler random:3
     """
     with fast_imports():
         from rscd_nb.analysis.report import NEEDED, is_study, write_readme, write_reports
@@ -638,7 +646,7 @@ def report(
         read_readme(readme)
     if of_study:
         check_not_filled(readme)
-    write_reports(runs, out, of_study)
+    write_reports(runs, out, of_study, network, compute, parameters, straggler)
     for page in ("results.md", "report.html"):
         relink(out / page)
     if of_study:

@@ -4,7 +4,8 @@
 
 Four workers train a stand-in with the tensors and BatchNorm layers of a narrow ResNet, which sleeps instead of
 computing. Each method also runs on an unlimited link, where its time beyond the sleep is the host's overhead.
-A seeded third of the cases is marked as held out."""
+A seeded third of the cases is marked as held out. The record also gets the pattern that simulated workers record for
+each method; repeating the command renews the patterns and keeps the measurements."""
 
 import json
 import random
@@ -12,7 +13,7 @@ import sys
 import time
 from itertools import product
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import torch
@@ -22,12 +23,13 @@ from torch import Tensor, nn
 from tqdm import tqdm
 
 from rscd_nb.algorithms.shared_statistics import batch_norms
-from rscd_nb.algorithms.simulate import make_workers
+from rscd_nb.algorithms.simulate import Simulated, make_workers
 from rscd_nb.algorithms.strategy import Parallel
 from rscd_nb.algorithms.update_rule import UpdateRule
 from rscd_nb.benchmarks.bench import Journal, circumstances, company
 from rscd_nb.benchmarks.sleeping import SleepingModel
 from rscd_nb.benchmarks.steps import random_batch, warm_up_steps
+from rscd_nb.clock.recorder import Recorder
 from rscd_nb.config import TrainConfig
 from rscd_nb.core import parse_network, write_atomic
 from rscd_nb.distributed.comm.process_group import World, gather, process_group
@@ -163,7 +165,7 @@ def time_cases(net: Network, cases: list[dict[str, Any]], journal: Journal) -> N
             journal.add(writes=world.rank == 0, case=case, seconds=seconds)
 
 
-def main() -> None:
+def measure() -> None:
     with circumstances(journal=Journal(JOURNAL)) as facts:
         for per_node, latency in product((1, 2), {parse_network(link)[1]: None for link, _ in CONDITIONS}):
             journal = Journal(JOURNAL)
@@ -179,7 +181,24 @@ def main() -> None:
     setting = {"sleep": SLEEP, "workers": WORKERS, "untimed_steps": WARM_UP + LEAD, "steps": STEPS}
     facts.pop("host", None)
     write_atomic(RECORD, json.dumps(setting | facts | {"rows": rows}) + "\n")
-    print(f"the step times are in {RECORD}")
+
+
+def recorded_pattern(method: str, per_node: int, world: World) -> str:
+    """The communication of the same steps, as simulated workers record it."""
+    parallel, images, labels = build(method, per_node, world, simulate=WORKERS)
+    recorder = Recorder(cast(Simulated, parallel))
+    for _ in range(WARM_UP + LEAD + STEPS):
+        parallel.train_batch(images, labels)
+    return recorder.record()["communication"]
+
+
+def main() -> None:
+    if not RECORD.exists():
+        measure()
+    with process_group(World.from_env("cpu")) as world:
+        patterns = {name: {each: recorded_pattern(name, each, world) for each in (1, 2)} for name in METHODS}
+    write_atomic(RECORD, json.dumps(json.loads(RECORD.read_text()) | {"patterns": patterns}) + "\n")
+    print(f"the step times and the patterns are in {RECORD}")
 
 
 if __name__ == "__main__":

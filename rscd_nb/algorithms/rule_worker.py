@@ -28,14 +28,17 @@ from ..distributed.comm.neighbors import MAX_DIMS, Call, NeighborExchange, Neigh
 class Handle:
     "An operation that has been started."
 
-    def __init__(self, finish: Callable[[], Any], step: int) -> None:
+    def __init__(self, finish: Callable[[], Any], step: int, on_wait: Callable[[], None] | None = None) -> None:
         self._finish: Callable[[], Any] | None = finish
+        self._on_wait = on_wait
         self._result, self._step = None, step
 
     def wait(self) -> Any:
         "Wait for the operation, and return its result."
         if self._finish:
-            self._result, self._finish = self._finish(), None
+            if self._on_wait:
+                self._on_wait()
+            self._result, self._finish, self._on_wait = self._finish(), None, None
         if self._result is None:
             raise UserError(
                 f"an update rule waits for an operation of step {self._step} in a later step; "
@@ -76,7 +79,10 @@ class RuleWorker:
         self._mixing, self._has_batch = RepeatedMixing(rule.__name__, transport.topology), False
         self.steps, self.bytes_sent = 0, 0.0
         self.current = 0  # the training step, from 1; 0 between steps
-        self._calls, self._handles = 0, list[Handle]()  # of this step
+        self.num_calls, self._handles = 0, list[Handle]()  # of this step
+        self.passes = 0  # forward and backward passes of this step so far
+        # Gets each call, and returns a function to call when it is waited for.
+        self.observer: Callable[[RuleWorker, Call], Callable[[], None]] | None = None
         self._logged: dict[str, tuple[Any, int]] = {}  # sums and counts
         self._name = rule.__name__
         self.rule: Any = object.__new__(rule)
@@ -105,7 +111,7 @@ class RuleWorker:
 
     @torch.no_grad()
     def begin_step(self, number: int) -> None:
-        self.current, self._calls = number, 0
+        self.current, self.num_calls, self.passes = number, 0, 0
         self._mixing.begin_step()
         self.weights.keep_edits()
         if self.rule.before_forward(self.weights.x) is not None:
@@ -117,7 +123,7 @@ class RuleWorker:
 
     @torch.no_grad()
     def end_step(self, has_gradient: bool = True) -> None:  # False after an overflow in fp16
-        g, self._has_batch = self.weights.end_passes(), True
+        g, self._has_batch, self.passes = self.weights.end_passes(), True, 1
         x = self.rule.step(self.weights.x, g) if has_gradient else self.weights.x
         self._has_batch = False
         self._assign(self.weights.checked(x, f"the result of {self._name}.step in step {self.current}"))
@@ -128,7 +134,7 @@ class RuleWorker:
         self.steps, self.current = self.steps + has_gradient, 0
 
     def _announce_return(self) -> None:
-        self.transport.start(Call(self.current, self._calls, "return", self._around))
+        self.transport.start(Call(self.current, self.num_calls, "return", self._around))
 
     def _assign(self, x: Tensor) -> None:
         "The weights share no memory with the state, because they would not after resuming."
@@ -153,7 +159,7 @@ class RuleWorker:
         if not self.current:
             raise UserError(f"{self._name} calls {kind} outside a step; move the call to step or before_forward.")
         around = self._around if kind == "average" else self.around
-        call, receivers = Call(self.current, self._calls, kind, around), around.receivers
+        call, receivers = Call(self.current, self.num_calls, kind, around), around.receivers
         if kind == "exchange" and isinstance(value, Mapping):
             if set(value) != set(receivers):
                 remedy = f"give worker {self.rank} one for each of its out_neighbors, {list(receivers)}"
@@ -163,18 +169,20 @@ class RuleWorker:
             tensor = self._message(kind, value)
             call.own = None if kind == "exchange" else tensor
             call.outbox = {} if kind == "average" else dict.fromkeys(receivers, tensor)
-        self._calls += 1
+        self.num_calls += 1
         self.bytes_sent += call.bytes(self.transport.topology.world_size)
         finish = self.transport.start(call, is_async)
         if is_watched := kind == "mix" and self.rank == 0:
             self._mixing.check(value)
-        handle = Handle((lambda: self._mixing.note_result(finish())) if is_watched else finish, self.current)
+        on_wait = self.observer(self, call) if self.observer else None
+        handle = Handle((lambda: self._mixing.note_result(finish())) if is_watched else finish, self.current, on_wait)
         self._handles += [handle] * is_async
         return handle
 
     def gradient(self, x: Tensor) -> Tensor:
         if not self._has_batch:
             raise UserError(f"{self._name} calls gradient before there is a batch; move the call to step.")
+        self.passes += 1
         return self._gradient(self.weights.checked(x, "the argument of gradient()").detach())
 
     def log(self, name: str, value: Any) -> None:

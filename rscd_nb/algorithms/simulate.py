@@ -14,7 +14,7 @@ from dataclasses import replace
 from functools import partial
 from itertools import chain
 from pathlib import Path
-from typing import cast
+from typing import Protocol, cast
 
 import torch
 from torch import Tensor, nn
@@ -106,9 +106,14 @@ class _Sharers:
         _copy([torch.stack(same).mean(0) for same in self.copies(model, statistics)], statistics)
 
 # %% ../../nbs/algorithms/simulate.ipynb #c023ae6f
+class _Observer(Protocol):
+    def communication(self, is_step: bool) -> AbstractContextManager: ...
+
+
 class Simulated(Parallel):
     "`cfg.simulate` workers in this process. Subclasses create their replicas and communicate between them."
 
+    observer: _Observer | None = None  # records the pattern of the communication
     _shares_replicas = False
     _summed = 1  # turns whose gradients add up in a replica
 
@@ -180,6 +185,9 @@ class Simulated(Parallel):
     def _interleaved(self, batch: Tensor) -> Iterator[Tensor]:
         return chain(*zip(*(own.chunk(self.cfg.accumulate) for own in batch.chunk(self._per_turn))))
 
+    def _observed(self, is_step: bool = True) -> AbstractContextManager:
+        return self.observer.communication(is_step) if self.observer else nullcontext()
+
     def _end_turns(self) -> None:
         self.steps += 1
         if self.sync_bn:
@@ -189,12 +197,13 @@ class Simulated(Parallel):
     def local_workers(
         self, images: Tensor, labels: Tensor
     ) -> Iterator[tuple[Parallel, Iterable[tuple[Tensor, Tensor]]]]:
-        for rank, (x, y) in enumerate(zip(self._by_turn(images), self._by_turn(labels))):
-            with self._turn(rank) as replica, closing(replica.micro_batches(x, y, self.cfg.accumulate)) as parts:
-                yield replica, parts
-        self._end_turns()
-        for replica in self._communicate():
-            yield replica, ()
+        with self._observed():
+            for rank, (x, y) in enumerate(zip(self._by_turn(images), self._by_turn(labels))):
+                with self._turn(rank) as replica, closing(replica.micro_batches(x, y, self.cfg.accumulate)) as parts:
+                    yield replica, parts
+            self._end_turns()
+            for replica in self._communicate():
+                yield replica, ()
 
     def _correct_drift(self) -> None:
         if not self.buffer_schedule.is_due(self.steps):
@@ -211,14 +220,15 @@ class Simulated(Parallel):
 
     def train_batch(self, images: Tensor, labels: Tensor) -> Tensor:
         losses = []
-        for rank, (x, y) in enumerate(zip(self._by_turn(images), self._by_turn(labels))):
-            with self._turn(rank) as replica, closing(replica.micro_batches(x, y, self.cfg.accumulate)) as parts:
-                if self._sharers:
-                    losses.append(replica.batch_loss([replica.train_micro_batch(*part) for part in parts]))
-                else:
-                    losses.append(replica.train_batch(x, y))
-        self._end_turns()
-        self.finish()
+        with self._observed():
+            for rank, (x, y) in enumerate(zip(self._by_turn(images), self._by_turn(labels))):
+                with self._turn(rank) as replica, closing(replica.micro_batches(x, y, self.cfg.accumulate)) as parts:
+                    if self._sharers:
+                        losses.append(replica.batch_loss([replica.train_micro_batch(*part) for part in parts]))
+                    else:
+                        losses.append(replica.train_batch(x, y))
+            self._end_turns()
+            self.finish()
         return (torch.stack(losses) * self._summed).mean()
 
     @torch.no_grad()
@@ -246,8 +256,9 @@ class Simulated(Parallel):
             replica.end_overlap()
 
     def finish_pending(self) -> None:
-        for replica in self.virtual:
-            replica.finish_pending()
+        with self._observed(is_step=False):
+            for replica in self.virtual:
+                replica.finish_pending()
 
     def averaged(self, batches: Iterable[Tensor] = ()) -> nn.Module:
         if self._sharers:

@@ -337,7 +337,7 @@ def advice_panel(
     "A panel to see which method to choose on clusters of any speed."
     from rscd_nb.analysis.recommendation import advise
     from rscd_nb.analysis.recommendation_report import draw_answer
-    from rscd_nb.benchmarks.cost import Link, Machines
+    from rscd_nb.clock.cluster import Link, Machines
 
     of_workers = _of_workers(runs)
     wide = {"layout": widgets.Layout(width="440px"), "style": {"description_width": "130px"}}

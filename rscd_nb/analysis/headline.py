@@ -24,7 +24,6 @@ from rscd_nb.analysis.road_surfaces import (
     DECENT,
     DILOCO,
     HALVED,
-    HIERARCHICAL,
     LOCAL,
     MACHINES,
     ONCE,
@@ -35,7 +34,6 @@ from rscd_nb.analysis.road_surfaces import (
     gain_of,
     link_name,
     method_label,
-    steps_by_block,
 )
 from rscd_nb.analysis.runs import Run
 from rscd_nb.analysis.statistics import interval
@@ -44,7 +42,6 @@ from rscd_nb.methods import colour_of_label
 # %% ../../nbs/analysis/headline.ipynb #5f7e5a3f
 _HOOKS = {"bf16": BF16, "lowrank": POWERSGD}  # DDP's compression hooks, by `wire`
 _ROWS = (ALLREDUCE, BF16, POWERSGD, ACCUMULATED, LOCAL, ONCE, DILOCO, DECENT, MACHINES, STREAM, ONE, HALVED)
-_CALCULATED = (ACCUMULATED, LOCAL, ONCE)  # their step times follow from other methods'
 
 
 def _accumulate(run: Run) -> int:
@@ -119,60 +116,11 @@ def rate_search(
             rows[key[:2]] = {"lr": lr} | {name: trials.get((key, rate)) for name, rate in rates.items()}
     return pd.DataFrame({key: rows[key] for key in sorted(rows, key=lambda key: _ROWS.index(key[1]))}, dtype=float).T
 
-# %% ../../nbs/analysis/headline.ipynb #b89050fc
-def chosen_intervals(
-    bench: dict,  # a record of `rscd bench network`
-    mbit: float,  # one of its bandwidths
-) -> range:
-    "From the shortest to the longest interval that streaming gossip chose, after it had measured the link."
-    found = [row["schedules"] for row in bench["rows"] if row["mbit"] == mbit and row.get("schedules")]
-    intervals = [schedule["sync_every"] for schedules in found for schedule in schedules]
-    return range(min(intervals), max(intervals) + 1)
-
-
-def resnet_steps(
-    benches: dict[str, dict],  # by `load_benches`
-) -> pd.DataFrame:  # as `steps_by_block`
-    "Seconds per step of ResNet-50, from all of its benchmarks."
-    return steps_by_block(*(bench for name, bench in benches.items() if name.startswith("network-resnet50")))
-
-# %% ../../nbs/analysis/headline.ipynb #0adf6d77
-def amortized_steps(
-    steps: pd.DataFrame,  # by `resnet_steps`
-    factor: float,  # by which exchanges become less frequent
-) -> pd.DataFrame:  # like `steps`
-    "Calculated seconds per batch, if a method's time beyond computing shrinks by a factor."
-    compute = steps["compute only"]
-    return (steps.sub(compute, axis=0) / factor).add(compute, axis=0)
-
 # %% ../../nbs/analysis/headline.ipynb #06d6ab44
-def final_mean_megabits(runs: list[Run]) -> float:
-    "The size of ResNet-50's fp32 weights."
-    return 32e-6 * _resnet_runs(runs)[0].record["parameters"]
-
-
-def training_times(
-    runs: list[Run],  # of any settings
-    benches: dict[str, dict],  # by `load_benches`
-) -> pd.DataFrame:  # a row per bandwidth in Mbit/s and block, a column per label
-    "Seconds of the whole training with IID data, including the final mean."
-    scores, timed = resnet_scores(runs), resnet_steps(benches)
-    trained = scores[scores["alpha"] == math.inf].groupby("label").first()
-    per_batch, every = timed.assign(**dict.fromkeys((ONE, HALVED), timed["compute only"])), trained["sync_every"]
-    per_batch[ACCUMULATED] = amortized_steps(timed, trained["accumulate"][ACCUMULATED])[POWERSGD]
-    for label in (LOCAL, ONCE):
-        per_batch[label] = amortized_steps(timed, every[label] / every[DILOCO])[DILOCO]
-    times = (per_batch * trained["steps"] * trained["accumulate"])[[*_ROWS]]
-    for label in (DILOCO, DECENT, MACHINES, STREAM):
-        times[label] += final_mean_megabits(runs) / times.index.get_level_values("mbit").to_numpy()
-    return times
-
-# %% ../../nbs/analysis/headline.ipynb #7ff516e0
-def best_allreduce(
-    steps: pd.DataFrame,  # by `resnet_steps`
-) -> pd.Series:  # by bandwidth in Mbit/s
-    "The label of the fastest All-Reduce without gradient accumulation on each link."
-    return steps[[ALLREDUCE, BF16, POWERSGD, HIERARCHICAL]].groupby("mbit").mean().idxmin(axis=1)
+def runs_by_label(runs: list[Run]) -> dict[str, Run]:
+    "A run of each method on IID data, in the order of the table."
+    found = {_label(run): run for run in _compared_runs(runs, "adam") if run.setting.split == "IID"}
+    return {label: found[label] for label in _ROWS}
 
 # %% ../../nbs/analysis/headline.ipynb #0e20e63d
 def original_figures(
@@ -206,9 +154,9 @@ def headline_table(
     scores: pd.DataFrame,  # by `resnet_scores`
     times: pd.DataFrame,  # by `training_times`
 ) -> pd.DataFrame:  # ready to print
-    "Each method's mean IID accuracy with its interval, and its mean time on each link to two digits."
+    "Each method's mean IID accuracy with its interval, and its time on each link to two digits."
     table = accuracy_table(scores).set_index("method")[["top-1, IID"]].reindex([*times])
-    for mbit, seconds in times.groupby("mbit").mean()[::-1].iterrows():
+    for mbit, seconds in times[::-1].iterrows():
         table[f"time, {link_name(float(str(mbit)))}"] = seconds.dropna().map(lambda s: f"{float(brief(s)):,g} s")
     return table.fillna("-").reset_index()
 
@@ -233,15 +181,14 @@ def _draw_accuracy(ax: Axes, scores: pd.DataFrame, labels: list[str]) -> None:
 
 
 def _draw_times(ax: Axes, times: pd.DataFrame) -> None:
-    "The mean time on each link, from the fastest link to the slowest. Calculated times are hollow."
-    seconds = times.groupby("mbit").mean()[::-1]
-    fills = ["none" if label in _CALCULATED else _color(label) for label in seconds]
+    "The time on each link, from the fastest link to the slowest."
+    seconds, fills = times[::-1], [_color(label) for label in times]
     for place, (mbit, marker) in enumerate(zip(seconds.index, _LINK_MARKERS, strict=True)):
         rows = [row + 0.22 * (place - 1) for row in range(seconds.shape[1])]
         ax.semilogx(seconds.loc[mbit], rows, marker, ms=6, mfc="none", mec="black", mew=0.6, label=link_name(mbit))
         ax.scatter(seconds.loc[mbit], rows, 36, fills, marker=marker, lw=0)
     ax.axvline(times[ONE].median(), color="0.55", lw=0.8, ls="--", zorder=0)
-    ax.set(xlabel="training time (s)")
+    ax.set(xlabel="simulated training time (s)")
     ax.xaxis.set(major_locator=LogLocator(subs=(1, 3)), major_formatter="{x:,.0f}")
     ax.minorticks_off()
     legend = ax.legend(title="link between machines", loc="lower right", fontsize=9, title_fontsize=9)

@@ -19,7 +19,7 @@ from .number_format import brief, to_unit
 from .report import write_reports
 from .runs import Run, method_names, read_run
 from .training_time import arms_of, clock_of
-from ..benchmarks.cost import Link, Machines
+from ..clock.cluster import TCP_PAYLOAD, Link, Machines
 from ..core import parse_rate, rate_name, write_atomic
 from ..data.stand_in import write_missing
 from ..jobs.netlab import obstacle
@@ -43,7 +43,7 @@ def predicted(
     link = Link(LATENCY, (parse_rate(rate) or float("inf")) * 1e6 / 8)
     found = []
     for arm in arms:
-        clock = clock_of(arm, Machines(compute, workers, 1, link))
+        clock = clock_of(arm, Machines(compute, workers, 1, link, payload=TCP_PAYLOAD))
         work = here[arm.name] - compute
         for run in arm.runs:
             scores = [line | {"train_seconds": clock.at(line["step"]) + work * line["step"]} for line in run.scores]

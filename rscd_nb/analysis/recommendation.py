@@ -22,6 +22,7 @@ from .statistics import FEWEST, interval
 from rscd_nb.analysis.training_time import (
     Arm,
     Clock,
+    arm_pattern,
     arms_of,
     by_machines,
     clock_of,
@@ -30,12 +31,12 @@ from rscd_nb.analysis.training_time import (
     steps_to,
     target_of,
     typical,
-    whole_message,
 )
-from ..benchmarks.cost import ERROR, LOW, Machines, rho, times_sent, traffic_of
+from ..clock.cluster import Machines
+from ..clock.pattern import Exchange, Pattern, Step, blocking
+from ..clock.replay import replay
 from ..config import TrainConfig
 from ..core import UserError
-from ..distributed.topology import make_topology
 from ..methods import SOONER, is_worth_own_models
 from ..models.resnet50 import make_model
 from ..released import released_names
@@ -99,12 +100,13 @@ def over_bandwidth(
     startup: float = 0.0,  # seconds until the first step
 ) -> pd.DataFrame:  # a row per speed in Mbit/s, a column per arm: seconds to the target, inf if a run did not reach it
     "Time to the target of every arm on networks of every speed."
-    rows = []
-    for mbit in SPEEDS:
+    rows, replayed = [], np.geomspace(SPEEDS[-1], SPEEDS[0], 40)  # between them, time is linear in 1 / bandwidth
+    for mbit in replayed:
         there = replace(machines, between=machines.between._replace(bandwidth=mbit * 1e6 / 8))
         clocks = [clock_of(arm, there, benched, machines, startup) for arm in arms]
         rows.append([typical(seconds_to(arm, clock, top1)) for arm, clock in zip(arms, clocks, strict=True)])
-    return pd.DataFrame(rows, index=SPEEDS, columns=[arm.name for arm in arms])
+    columns = [np.interp(1 / SPEEDS, 1 / replayed, seconds) for seconds in zip(*rows)]
+    return pd.DataFrame(np.transpose(columns), index=SPEEDS, columns=[arm.name for arm in arms])
 
 
 def changes(
@@ -124,6 +126,9 @@ def changes(
     return [(0.0, stays), *found[::-1]]
 
 # %% ../../nbs/analysis/recommendation.ipynb #19fe3db0
+_OVERHEAD = 0.4  # of a step: about the most that the host added to a simulated one in the benchmark of ResNet-50
+
+
 def _reason(arms: list[Arm], best: Arm, times: dict[str, list[float | None]], top1: float) -> str:
     "The recommendation."
     seconds = {name: typical(found) for name, found in times.items()}
@@ -156,11 +161,10 @@ def _assumptions(runs: list[Run], arms: list[Arm], clocks: dict[str, Clock]) -> 
     clock = next(iter(clocks.values()))
     validation = f"{to_unit(clock.scoring)} for each validation"
     before = f"{to_unit(clock.startup)} of start-up and " if clock.startup else ""
-    said = [f"Time to target includes {before}{validation}; data loading is assumed to keep up."]
+    said = [f"Time to target includes {before}{validation}, and the final mean; data loading is assumed to keep up."]
     if guessed := [arm.label for arm in arms if not clocks[arm.name].measured]:
-        low = f"{100 * min(LOW.values()):.0f} to {100 * max(LOW.values()):.0f} %"
         which = "all methods" if len(guessed) == len(arms) else "; ".join(guessed)
-        said.append(f"Step times are predicted for {which}. Predictions are typically {low} too low.")
+        said.append(f"Step times are predicted for {which}, without the time to compress and mix.")
     if any(len({run.rule["lr"] for run in runs if run.rule | {"lr": 0} == arm.rule | {"lr": 0}}) > 1 for arm in arms):
         said.append("Each method uses the learning rate with its highest final accuracy.")
     if not any(arm.rule["strategy"] == "allreduce" and arm.rule["wire"] != "fp32" for arm in arms):
@@ -175,7 +179,7 @@ def _next(arms: list[Arm], best: Arm, clocks: dict[str, Clock], times: dict[str,
     mine, how = typical(times[best.name]), "`rscd bench cluster`, or `rscd compare train.py` for a script"
     for arm in arms:
         guessed = not (clocks[arm.name].measured and clocks[best.name].measured)
-        if arm is not best and guessed and typical(times[arm.name]) < (1 + ERROR) * mine:
+        if arm is not best and guessed and typical(times[arm.name]) < (1 + _OVERHEAD) * mine:
             return f"The difference from {arm.label} is within the prediction error. Measure both with {how}."
     if len(best.runs) < FEWEST:
         return f"Next, train more seeds: {best.label} has {len(best.runs)}, and a confidence interval needs {FEWEST}."
@@ -221,10 +225,14 @@ def _time_in_words(times: list[float | None]) -> str:
 def _row(arm: Arm, base: Arm, clock: Clock, times: list[float | None], machines: Machines) -> dict:
     "A row of the table."
     gains, record = top1_gains(arm.runs, base.runs), arm.runs[0].record
-    memory = _memory(json.dumps(record["config"]["train"]), record["world_size"], len(record["data"]["classes"]))
+    try:
+        needed = _memory(json.dumps(record["config"]["train"]), record["world_size"], len(record["data"]["classes"]))
+        memory = f"{needed / 1e6:.3g}"
+    except UserError:  # a custom part's file has moved
+        memory = "-"
     sent = f"{record['bytes_sent'] / record['steps'] / 1e6:.2g}" if "bytes_sent" in record else "-"
-    if arm.changed and (traffic := traffic_of(arm.rule)):
-        sent = f"{whole_message(arm) * times_sent(traffic, machines.workers, machines.per_node) / 1e6:.2g}"
+    if arm.changed:
+        sent = f"{arm_pattern(arm, machines.per_node).bytes_from(0) / record['steps'] / 1e6:.2g}"
     return {
         "arm": arm.name,
         "one model": "yes" if arm.has_one_model else "no",
@@ -233,20 +241,17 @@ def _row(arm: Arm, base: Arm, clock: Clock, times: list[float | None], machines:
         "final top-1 (%)": f"{np.mean(arm.top1):.1f}",
         "against All-Reduce": "-" if arm.runs is base.runs or not gains else points(*interval(gains)),
         "MB a step": sent,
-        "MB a worker": f"{memory / 1e6:.3g}",
+        "MB a worker": memory,
         "seeds": len(arm.runs),
     }
 
 
 def _fitting(arms: list[Arm], machines: Machines) -> tuple[list[Arm], list[str]]:
-    "The arms whose topology the cluster can have, and a sentence about each other."
+    "The arms that can be timed on the cluster, and a sentence about each other."
     fit, said = [], []
     for arm in arms:
         try:
-            if arm.runs[0].record.get("update_rule"):
-                raise UserError("an update rule has no forecast of its step time; compare it with rscd report.")
-            if traffic := traffic_of(arm.rule):
-                make_topology(traffic.topology, machines.workers, machines.per_node)
+            arm_pattern(arm, machines.per_node)
             fit.append(arm)
         except UserError as e:
             said.append(f"{arm.label} is left out: {e}")
@@ -283,7 +288,8 @@ def advise(
     table = pd.DataFrame([_row(arm, arms[0], clocks[arm.name], times[arm.name], machines) for arm in arms])
     timed = {name: typical(found) for name, found in times.items() if clocks[name].measured}
     measured = {name: seconds for name, seconds in timed.items() if math.isfinite(seconds)}
-    ratio = rho(machines, mine[0].record["parameters"])
+    gradient = Exchange.uniform("sum", [range(workers)], 4 * mine[0].record["parameters"])
+    ratio = replay(Pattern.of(workers, [Step.of(blocking(0, gradient), length=0)]), machines)[-1] / machines.compute
     return Answer(trained, top1, machines, ratio, table, arms, best, said, curves, measured)
 
 # %% ../../nbs/analysis/recommendation.ipynb #a1709e19

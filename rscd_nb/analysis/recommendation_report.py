@@ -7,7 +7,6 @@ __all__ = ['draw_answer', 'answer_text', 'save_answer', 'check_model']
 
 # %% ../../nbs/analysis/recommendation_report.ipynb #a8cbedb4
 import io
-import json
 from pathlib import Path
 from shlex import quote
 
@@ -19,7 +18,7 @@ from matplotlib.figure import Figure
 from .number_format import speed_in_words
 from .recommendation import SPEEDS, Answer
 from .runs import Run
-from .training_time import Arm
+from .training_time import Arm, configured
 from ..benchmarks.clusters import read_bench
 from ..config import TrainConfig, sized
 from ..core import UserError, write_atomic
@@ -56,13 +55,6 @@ def draw_answer(
     return fig
 
 # %% ../../nbs/analysis/recommendation_report.ipynb #2ef118a4
-_PASTED = (
-    "strategy between topology wire wire_rank sync_every order rounds_per_step full_sync_steps bucket_mb fragments "
-    "overlap outer_lr outer_momentum optimizer second_moment first_moment fix_bn logit_adjustment norm sync_epochs lr "
-    "correct_noise"
-)
-
-
 _HEADS = {  # of the printed table, where they are not the columns of `Answer.table`
     "arm": "method",
     "one model": "identical replicas",
@@ -72,17 +64,24 @@ _HEADS = {  # of the printed table, where they are not the columns of `Answer.ta
 }
 
 
-def _configured(arm: Arm) -> dict:
-    "Settings in which a training differs from the arm's runs."
-    return {"wire": "bf16", "between": "machines"} if arm.rule["strategy"] == "ddp-machines" else {}
-
-
-def _settings_of(arm: Arm) -> list[str]:  # such as 'strategy = "gossip"'
-    "Lines for the [train] half of a configuration: what tells the arm from the defaults."
-    defaults = TrainConfig(name="x").model_dump(mode="json")
-    always, rule = ("strategy", "lr"), arm.runs[0].rule | _configured(arm)
-    told = [key for key in _PASTED.split() if key in always or rule[key] not in (None, defaults[key])]
-    return [f"{key} = {json.dumps(rule[key])}" for key in told]
+def _settings_of(arm: Arm) -> str:  # TOML
+    "All settings of the arm's runs that are not defaults, for real workers: without simulation and seed."
+    left_out = ("simulate", "seed", "wandb", "workers_per_node")
+    train = arm.runs[0].record["config"]["train"] | configured(arm)
+    used = {key: value for key, value in train.items() if key in TrainConfig.model_fields and key not in left_out}
+    cfg = TrainConfig.model_validate(used)
+    # A stream has other defaults for the last four.
+    always = [
+        "name",
+        "model",
+        "strategy",
+        "optimizer",
+        "lr",
+        *["wire", "topology", "outer_lr", "outer_momentum"] * cfg.streams,
+    ]
+    values = cfg.model_dump(mode="json", exclude_none=True)
+    differ = cfg.model_dump(mode="json", exclude_none=True, exclude_defaults=True)
+    return tomli_w.dumps({key: values[key] for key in always if key in values} | differ)
 
 
 def answer_text(
@@ -100,22 +99,11 @@ def answer_text(
         f"gradient transfer time / compute time (rho) = {answer.rho:.2g}.",
         f"Target: {answer.target:.1f} % top-1 accuracy.",
         table.to_markdown(index=False, disable_numparse=True),
-        "Settings for the training configuration:",
-        "\n".join(["```toml", *_settings_of(answer.arm), "```"]),
+        "The training configuration:",
+        f"```toml\n{_settings_of(answer.arm)}```",
         *answer.sentences[1:],
     ]
     return "\n\n".join(lines)
-
-
-def _training_half(arm: Arm) -> str:  # TOML
-    "The settings of the arm's runs, for real workers: without simulation and seed."
-    left_out = ("simulate", "seed", "wandb", "workers_per_node")
-    train = arm.runs[0].record["config"]["train"] | _configured(arm)
-    used = {key: value for key, value in train.items() if key in TrainConfig.model_fields and key not in left_out}
-    always = {key: used[key] for key in ("name", "model", "strategy", "optimizer", "lr")}  # even the defaults
-    differ = TrainConfig.model_validate(used).model_dump(mode="json", exclude_none=True, exclude_defaults=True)
-    head = f"# {arm.label}, as rscd advise recommends it, with the settings of its runs\n"
-    return head + tomli_w.dumps(always | differ)
 
 
 def save_answer(
@@ -128,7 +116,8 @@ def save_answer(
     plt.close(figure)
     write_atomic(folder / "answer.png", picture.getvalue())
     write_atomic(folder / "answer.md", answer_text(answer) + "\n\n![Time to target](answer.png)\n")
-    write_atomic(file := folder / "train.toml", _training_half(answer.arm))
+    head = f"# {answer.arm.label}, as rscd advise recommends it, with the settings of its runs\n"
+    write_atomic(file := folder / "train.toml", head + _settings_of(answer.arm))
     images = "on the images that --data or --set data.root names"
     how = f"to train with real workers, {images}: rscd train --train {quote(str(file))}"
     return f"the answer is in {folder / 'answer.md'}, the figure in {folder / 'answer.png'}; {how}"

@@ -31,6 +31,7 @@ from .report_readme import check_not_filled
 from .report_text import insert_values
 from .runs import Run, load_diverged, load_for_report
 from .spreadsheet import runs_csv
+from ..clock.cluster import Scenario
 from ..core import UserError, check_folder, write_atomic
 from ..files import project_folder
 from ..jobs.processes import Kernel, adopt, execute_notebook, start_forkserver
@@ -165,9 +166,10 @@ def _with_title(text: str, folder: Path, runs: Sequence[Run]) -> str:
     return standalone_page(text, folder, f"Training with {title}")
 
 
-def _own_pages(runs: Path, folder: ReportFolder) -> list[Page]:
+def _own_pages(runs: Path, folder: ReportFolder, clock: dict[str, Any]) -> list[Page]:
     parameters = {"runs": str(runs), "formats": ["png", "pdf"]}
-    pages = _execute_all([(ANALYSIS / f"runs_{page}.ipynb", parameters) for page in ("method", "results")])
+    given = {"method": parameters, "results": parameters | clock}
+    pages = _execute_all([(ANALYSIS / f"runs_{page}.ipynb", values) for page, values in given.items()])
     number_captions(pages)
     for page in pages:
         folder.avoid_foreign_files(page)
@@ -178,14 +180,25 @@ def write_reports(
     runs: str | Path,  # folder with run folders
     out: str | Path,  # gets method.md, results.md, results.tex, report.html, runs.csv, figures/ and records/
     of_study: bool = False,  # whether the pages are the project's own, for the records of its study
+    network: str | None = None,  # these four add simulated times; see `simulated_times`
+    compute: str | None = None,
+    parameters: str | float | None = None,
+    straggler: str | None = None,
 ) -> None:  # raises UserError
     "Write Method and Results from finished runs, and both as one page of HTML."
     runs, out = Path(runs).resolve(), Path(out).resolve()
+    clock = {"network": network, "compute": compute, "parameters": parameters, "straggler": straggler}
+    clock = {name: value for name, value in clock.items() if value is not None}
+    scenario = Scenario.parse(network, compute, parameters, straggler) if clock else None
+    if scenario and of_study:
+        raise UserError(f"--{min(clock)} is not for the study's own pages; leave out --readme.")
     found, _ = load_for_report(runs)
+    if scenario:
+        scenario.check_rank({run.record["run"]: run.setting.workers for run in found})
     found += load_diverged(runs)
     check_records(runs, found, out)
     folder = ReportFolder(check_folder(out))
-    pages = _study_pages(runs) if of_study else _own_pages(runs, folder)
+    pages = _study_pages(runs) if of_study else _own_pages(runs, folder, clock)
     folder.write({f"figures/{name}": content for page in pages for name, content in page.files.items()})
     texts = {f"{page.name}.md": relinked(page.text, _from_reports) for page in pages}
     whole = relinked("\n".join(texts.values()), within_one_page)

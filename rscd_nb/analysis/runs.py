@@ -147,7 +147,7 @@ class Run:
     def untimed(self) -> str:  # a sentence; empty if the run's times mean something
         "The reason why the run has no times."
         if self.setting.simulated:
-            return "The workers were simulated in one process, so there are no times."
+            return "The workers were simulated; for their times, run `rscd report --network 1gbit --compute 60ms`."
         if self.beside or self.record.get("disturbed", False) or self.record.get("shares_gpu", False):
             return "The machine had other work at the same time, so the times of these runs are left out."
         if self.waited_for_data:

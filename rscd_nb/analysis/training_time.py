@@ -6,25 +6,24 @@
 __all__ = ['Arm', 'arms_of', 'by_machines', 'largest_setting', 'steps_to', 'target_of']
 
 # %% ../../nbs/analysis/training_time.ipynb #4b1c6781
-import functools
-import json
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 
 import numpy as np
-import torch
 
-from ..algorithms.allreduce import powersgd_bytes, ring_factor
 from .compare import Method, methods_of
+from .run_patterns import pattern_of
 from .runs import Run, settings, table_names
 from .statistics import shared_seeds, time_to_target
 from ..benchmarks.clusters import kind_of
-from ..benchmarks.cost import BACKWARD, Machines, message_bytes, message_from, step_seconds
-from ..config import TrainConfig
+from ..clock.cluster import Machines
+from ..clock.pattern import Pattern
+from ..clock.plans import FORWARD
+from ..clock.replay import replay
 from ..core import UserError
 from ..methods import in_words, keeps_one_model, label_of, strategy_key
-from ..models.resnet50 import make_model
 
 # %% ../../nbs/analysis/training_time.ipynb #f14f8940
 @dataclass(frozen=True)
@@ -55,6 +54,11 @@ class Arm:
     def top1(self) -> list[float]:  # percent
         "Final top-1 of every run."
         return [run.top1 for run in self.runs]
+
+    @cached_property
+    def _patterns(self) -> dict[int, Pattern]:
+        "By the workers of a machine; see `arm_pattern`."
+        return {}
 
 
 def _seeds_that_chose(methods: Sequence[Method]) -> frozenset[int]:
@@ -133,29 +137,16 @@ def target_of(
     return min(target * float(np.mean(arms[0].top1)), *arms[0].top1)  # all runs of All-Reduce reach it
 
 # %% ../../nbs/analysis/training_time.ipynb #9d93f471
-@functools.cache
-def _shapes(train: str, classes: int) -> list[torch.Size]:
-    "Of the parameters of a model, whose settings come as JSON."
-    model = make_model(TrainConfig.model_validate_json(train), classes)
-    return [p.shape for p in model.parameters() if p.requires_grad]
+def configured(arm: Arm) -> dict:
+    "Settings in which a training differs from the arm's runs."
+    return {"wire": "bf16", "between": "machines"} if arm.rule["strategy"] == "ddp-machines" else dict(arm.changed)
 
 
-def whole_message(
-    arm: Arm,  # its wire
-) -> float:  # bytes
-    "Size of a message with the whole model."
-    record, rule = arm.runs[0].record, arm.rule
-    if rule["strategy"] == "allreduce" and rule["wire"] == "lowrank":
-        shapes = _shapes(json.dumps(record["config"]["train"]), len(record["data"]["classes"]))
-        return powersgd_bytes(shapes, rule["wire_rank"])
-    if known := message_bytes(rule, record["parameters"]):
-        return known
-    if "bytes_sent" not in record:
-        raise UserError(f"{record['run']} does not say how many bytes were sent; train it again, or remove the run.")
-    workers, full = record["world_size"], min(rule["full_sync_steps"], record["steps"])  # steps with whole gradients
-    sent = record["bytes_sent"] - full * ring_factor(workers) * 4 * record["parameters"]
-    per_node = record.get("workers_per_node") or workers
-    return message_from(rule, sent / max(1, record["steps"] - full), workers, per_node)
+def arm_pattern(arm: Arm, per_node: int) -> Pattern:  # raises UserError
+    "The communication of an arm on machines with so many workers, with the final mean."
+    if per_node not in arm._patterns:
+        arm._patterns[per_node] = pattern_of(arm.runs[0], per_node=per_node, **configured(arm))
+    return arm._patterns[per_node]
 
 # %% ../../nbs/analysis/training_time.ipynb #d8f61149
 @dataclass(frozen=True)
@@ -168,6 +159,7 @@ class Clock:
     measured: bool  # True if a bench timed the method
     scoring: float = 0.0  # seconds of a validation
     startup: float = 0.0  # seconds until the first step
+    final_mean: float = 0.0  # seconds in which the replicas are averaged, before the last validation
 
     def at(
         self,
@@ -176,7 +168,13 @@ class Clock:
     ) -> float:
         "Seconds of the run until a step."
         stepping = min(steps, self.full) * self.first + max(0.0, steps - self.full) * self.later
-        return self.startup + stepping + scorings * self.scoring
+        return self.startup + stepping + scorings * self.scoring + self.final_mean * (scorings > 0)
+
+
+def _replayed(arm: Arm, machines: Machines, full: int) -> tuple[float, float, float]:
+    "Seconds of one of the first `full` steps, of a later one, and of the final mean."
+    seconds = np.diff(replay(arm_pattern(arm, machines.per_node), machines, window=128), prepend=0)
+    return float(seconds[: max(1, full)].mean()), float(seconds[full:-1].mean()), float(seconds[-1])
 
 
 def clock_of(
@@ -187,19 +185,20 @@ def clock_of(
     startup: float = 0.0,  # seconds until the first step
 ) -> Clock:
     "Measured seconds a step, or predicted ones with the work that a bench has measured."
-    rule, message, record = arm.rule, whole_message(arm), arm.runs[0].record
-    found, later = (benched or {}).get(kind_of(rule)), step_seconds(rule, machines, message)
+    rule, record = arm.rule, arm.runs[0].record
+    is_local_or_low_rank = rule["strategy"] == "allreduce" and (rule["sync_every"] > 1 or rule["wire"] == "lowrank")
+    full = round(rule["sync_epochs"] * arm.runs[0].steps_per_epoch) if is_local_or_low_rank else rule["full_sync_steps"]
+    full = full if full < record["steps"] else 0
+    first, later, final_mean = _replayed(arm, machines, full)
+    found = (benched or {}).get(kind_of(rule))
     if found is not None and (here is None or here == machines):
         later = found
     elif found is not None and here is not None:
-        at_bench = step_seconds(rule, here, message)
+        at_bench = _replayed(arm, here, full)[1]
         later += max(0.0, found - at_bench) * min(1.0, later / at_bench)  # a short step has its share of the work
-    waits = rule["strategy"] == "allreduce" and (rule["sync_every"] > 1 or rule["wire"] == "lowrank")
-    full = round(rule["sync_epochs"] * arm.runs[0].steps_per_epoch) if waits else rule["full_sync_steps"]
-    whole = step_seconds({"strategy": "allreduce"}, machines, 4 * record["parameters"])
-    forward = (1 - BACKWARD) * machines.compute  # a validation has no backward pass
+    forward = FORWARD * machines.compute  # a validation has no backward pass
     scoring = forward * sum(record["data"]["counts"]["val"]) / rule["batch_size"]
-    return Clock(whole, full, later, found is not None, scoring, startup)
+    return Clock(first, full, later, found is not None, scoring, startup, final_mean)
 
 
 def seconds_to(

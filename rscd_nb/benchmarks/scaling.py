@@ -17,7 +17,11 @@ import typer
 
 from .bench import METHODS, Out, announce, bench_names, chosen, going_on, method_words, numbers, save_bench
 from ..core import UserError, check_folder, parse_rate, parse_seconds, read_jsonl
-from .cost import Link, Machines, message_from, step_seconds, traffic_of
+from .simulated_steps import simulated_step
+from ..clock.cluster import Link, Machines
+from ..clock.plans import Shapes
+from ..config import TrainConfig
+from ..models.resnet50 import make_model
 from ..methods import colour_of_label
 from .netbench import bench_network, expected_seconds
 from ..distributed.topology import make_topology
@@ -77,10 +81,14 @@ def _by_round(
     return one.to_dict("records")
 
 # %% ../../nbs/benchmarks/68_scaling.ipynb #961facc5
-def _model(rule: dict, row) -> float:
-    "Seconds a step without work, by the cost model."
-    machines = Machines(row.computing, nodes=int(row.workers), per_node=1, between=Link(row.latency, row.speed * 1e6 / 8))
-    return step_seconds(rule, machines, message_from(rule, row.theory, int(row.workers), 1))
+def _shapes(record: dict) -> Shapes:
+    return Shapes.of(make_model(TrainConfig(model=record["model"], width=record.get("width", 32)), 27))
+
+
+def _model(rule: dict, row, shapes: Shapes, gathers: bool = False) -> float:
+    "Seconds a step without work, by the clock. A pair's measured latency is that of a request and its message."
+    machines = Machines(row.computing, nodes=int(row.workers), per_node=1, between=Link(row.latency / 2, row.speed * 1e6 / 8))
+    return simulated_step(rule, shapes, machines, row.theory, gathers)
 
 
 def predictions(
@@ -89,8 +97,8 @@ def predictions(
     "Median seconds a step of every cell beside the predicted ones, and the error relative to the measured."
     rows = pd.DataFrame(record["rows"])
     cells = rows.groupby(["workers", "asked", "mbit", "method"], sort=False)[["seconds", "computing", "speed", "latency", "theory"]].median().reset_index()
-    scheme = {"gathers": record.get("gathers", True)}  # in records without the key, quantized All-Reduce was an all-gather
-    cells["model"] = [_model(record["methods"][row.method] | scheme, row) for row in cells.itertuples()]
+    shapes, gathers = _shapes(record), record.get("gathers", True)  # in records without the key, quantized All-Reduce was an all-gather
+    cells["model"] = [_model(record["methods"][row.method], row, shapes, gathers) for row in cells.itertuples()]
     middle = sorted(set(cells["workers"]))[len(set(cells["workers"])) // 2]
     cells["calibration"] = (cells["mbit"] == cells["mbit"].max()) & (cells["asked"] == cells["asked"].min()) & (cells["workers"] == middle)
     at = cells[cells["calibration"]].set_index("method")
@@ -104,7 +112,7 @@ def prediction_bias(
     record: dict,  # as `bench_scaling` gives
     workers: int | None = None,  # of these cells alone; None: all
 ) -> dict[str, float]:  # by method in words; empty without such cells
-    "Median error of the cost model that knows no work, relative to the measured: below 0 it is too low, which favours the method."
+    "Median error of the clock, which knows no work, relative to the measured: below 0 it is too low, which favours the method."
     cells = predictions(record)
     cells = cells[cells["workers"] == workers] if workers else cells
     errors = (cells["model"] / cells["seconds"] - 1).groupby(cells["method"]).median()
@@ -166,7 +174,7 @@ def scaling_sentences(
     errors = 100 * cells[~cells["calibration"]]["error"].abs()
     share = 100 * (errors <= 25).mean()
     unknown = 100 * (cells["model"] / cells["seconds"] - 1)[~cells["calibration"]].abs()
-    return [f"Over {len(errors)} configurations ({', '.join(map(str, sorted(set(cells['workers']))))} workers; {len(set(cells['mbit']))} bandwidths; {len(set(cells['asked']))} latencies; {len(record['methods'])} methods) the cost model is off by {errors.median():.0f} % in the median and {errors.quantile(0.9):.0f} % at the 90th percentile; {share:.0f} % of the predictions lie within 25 %. Without calibrating each method's overhead on one configuration, it is {unknown.quantile(0.9):.0f} % at the 90th percentile."]
+    return [f"Over {len(errors)} configurations ({', '.join(map(str, sorted(set(cells['workers']))))} workers; {len(set(cells['mbit']))} bandwidths; {len(set(cells['asked']))} latencies; {len(record['methods'])} methods) the clock is off by {errors.median():.0f} % in the median and {errors.quantile(0.9):.0f} % at the 90th percentile; {share:.0f} % of the predictions lie within 25 %. Without calibrating each method's overhead on one configuration, it is {unknown.quantile(0.9):.0f} % at the 90th percentile."]
 
 # %% ../../nbs/benchmarks/68_scaling.ipynb #fc50e961
 def command(
@@ -178,7 +186,7 @@ def command(
     seconds: Annotated[float, typer.Option(help="Seconds per repetition.", min=0.1)] = 1.5,
     out: Out = Path("runs/bench"),
 ):
-    """Compare the cost model with measured step times, for several numbers of workers, bandwidths and latencies (needs iproute2, and root or user namespaces).
+    """Compare the simulated clock with measured step times, for several numbers of workers, bandwidths and latencies (needs iproute2, and root or user namespaces).
 
     Example: rscd bench scaling --workers 2,4 --latencies 0
     """

@@ -274,7 +274,7 @@ def warm_up_steps(parallel: Parallel, images: Tensor, labels: Tensor) -> None:
     "Take the steps that load kernels or send uncompressed messages."
     if parallel.cfg.wire in ROUNDED:
         load_kernels(parallel.cfg.wire)
-    for _ in range(3):
+    for _ in range(16 if isinstance(parallel, InScript) else 3):  # the wrapper checks its loop at steps 1, 2, 4, ...
         parallel.train_batch(images, labels)
 
 

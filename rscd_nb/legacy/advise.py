@@ -16,10 +16,12 @@ import ipywidgets as widgets
 import numpy as np
 import pandas as pd
 import tomli_w
+import torch
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from scipy import stats
 
+from rscd_nb.algorithms.allreduce import powersgd_bytes, ring_factor
 from rscd_nb.algorithms.simulate import memory_needed
 from rscd_nb.analysis.explore import has_base
 from rscd_nb.analysis.number_format import listed, speed_in_words
@@ -48,7 +50,7 @@ from rscd_nb.analysis.training_time import (
 from rscd_nb.benchmarks import clusters
 from rscd_nb.benchmarks.bench import method_words
 from rscd_nb.benchmarks.clusters import machines_of, read_bench
-from rscd_nb.benchmarks.cost import ERROR, LOW, Link, Machines, rho, traffic_of
+from rscd_nb.legacy.cost import ERROR, LOW, Link, Machines, message_bytes, message_from, rho, traffic_of
 from rscd_nb.benchmarks.netbench import NEAR
 from rscd_nb.config import TrainConfig
 from rscd_nb.core import UserError, parse_rate, rate_name, write_atomic
@@ -70,7 +72,7 @@ __all__ = [
     "BENCHED", "PASTED", "median_of", "machines_of", "network_machines", "duration", "draw_answer", "has_base",
     "advice_panel", "read_bench", "cluster_from", "check_model", "settings_of", "save_answer", "training_half",
     "answer_text", "trained_seconds", "confirmation", "confirmation_table", "confirmation_sentence", "benched_settings",
-    "answers_at", "answers_table", "answers_sentence", "draw_answers",
+    "answers_at", "answers_table", "answers_sentence", "draw_answers", "whole_message",
 ]  # fmt: skip
 
 
@@ -900,3 +902,28 @@ def draw_answers(
         for name, seconds in answer.points.items():
             ax.plot(answer.machines.between.bandwidth * 8 / 1e6, seconds, "o", color=colours[name], ms=6)
     return fig
+
+
+@cache
+def _shapes(train: str, classes: int) -> list[torch.Size]:
+    "Of the parameters of a model, whose settings come as JSON."
+    model = make_model(TrainConfig.model_validate_json(train), classes)
+    return [p.shape for p in model.parameters() if p.requires_grad]
+
+
+def whole_message(
+    arm: Arm,  # its wire
+) -> float:  # bytes
+    "Size of a message with the whole model."
+    record, rule = arm.runs[0].record, arm.rule
+    if rule["strategy"] == "allreduce" and rule["wire"] == "lowrank":
+        shapes = _shapes(json.dumps(record["config"]["train"]), len(record["data"]["classes"]))
+        return powersgd_bytes(shapes, rule["wire_rank"])
+    if known := message_bytes(rule, record["parameters"]):
+        return known
+    if "bytes_sent" not in record:
+        raise UserError(f"{record['run']} does not say how many bytes were sent; train it again, or remove the run.")
+    workers, full = record["world_size"], min(rule["full_sync_steps"], record["steps"])  # steps with whole gradients
+    sent = record["bytes_sent"] - full * ring_factor(workers) * 4 * record["parameters"]
+    per_node = record.get("workers_per_node") or workers
+    return message_from(rule, sent / max(1, record["steps"] - full), workers, per_node)

@@ -291,7 +291,7 @@ def steps_table(
 
 def ethernet_sentence() -> str:
     "Predictions for ResNet-50 with a network of 10 Gbit/s, with a card for each GPU and with one for four."
-    from rscd_nb.benchmarks.cost import ERROR, on_ethernet  # and torch, which other reports do without
+    from rscd_nb.legacy.cost import ERROR, on_ethernet  # and torch, which other reports do without
 
     names = ("All-Reduce", "PowerSGD 4", "Gossip fp32", "Gossip int2", "Gossip int2 4 rounds")
     said = []

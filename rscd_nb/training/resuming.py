@@ -10,7 +10,9 @@ import platform
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
+from ..algorithms.simulate import Simulated
 from ..algorithms.strategy import Parallel
+from ..clock.recorder import Recorder
 from ..core import UserError
 from ..data.dataset import RoadData
 from ..distributed.comm.process_group import workers_may_change
@@ -32,6 +34,7 @@ class TrainState:
     batch_sizes: list[int] | None  # of each worker; None: equal
     is_new: bool  # these machines have not trained together yet; not saved
     hardware: HardwareUse = field(default_factory=HardwareUse)
+    recorder: Recorder | None = None  # of simulated workers' communication
 
     def state_dict(self) -> dict:
         "The state as numbers, strings and containers of them."
@@ -42,6 +45,7 @@ class TrainState:
             "upright": self.upright,
             "hardware": self.hardware.state_dict(),
             "shares": self.batch_sizes and {f"rank{rank}": n for rank, n in enumerate(self.batch_sizes)},
+            **({"communication": self.recorder.state_dict()} if self.recorder else {}),
         }
 
 # %% ../../nbs/training/resuming.ipynb #68b3cca6
@@ -65,4 +69,7 @@ def resume(run_dir: Path, parallel: Parallel, data: RoadData) -> TrainState:
     batch_sizes = list(shares.values()) if shares else None
     is_new = is_new or not parallel.steps
     hardware = HardwareUse(**saved.pop("hardware", {}))
-    return TrainState(Progress(**saved), data.digest, bad, took_part, upright, batch_sizes, is_new, hardware)
+    recorder = Recorder(parallel) if isinstance(parallel, Simulated) else None
+    if (pattern := saved.pop("communication", None)) and recorder:  # older checkpoints have none
+        recorder.load_state_dict(pattern)
+    return TrainState(Progress(**saved), data.digest, bad, took_part, upright, batch_sizes, is_new, hardware, recorder)

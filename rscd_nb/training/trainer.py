@@ -249,7 +249,7 @@ class Trainer:
         scores = score_workers(run.cfg, run.plan, parallel, self.state.upright)
         record = _describe(run, parallel, self.state, _keep_inputs(run, parallel)) | self.state.hardware.summary()
         record |= results_of(run.cfg, run.plan, self.history, bad, run.watch.seconds(), self.progress.data_wait_share)
-        record |= scores
+        record |= scores | (self.state.recorder.record() if self.state.recorder else {})
         if LAYERS in run.track.deviations:
             model = parallel.models[0] if self._scored is None else self._scored
             record["loads_as_configured"] = loads_as_configured(model, self.cfg, len(run.plan.data.classes))

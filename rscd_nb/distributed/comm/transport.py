@@ -38,9 +38,12 @@ class Pending:
     messages: list[Tensor]  # one per member, in rank order; for a sum: this rank's message, and the sum
     works: list = field(default_factory=list)  # asynchronous work handles
     bytes: int = 0  # sent by this worker
+    on_wait: Callable[[], None] | None = field(default=None, kw_only=True, repr=False, compare=False)
 
     def wait(self) -> None:
         "Wait until all messages have arrived. With NCCL, only the GPU waits. Repeated calls have no effect."
+        if self.on_wait:
+            self.on_wait()
         works, self.works = self.works, []
         with record_function("step/waiting") if is_profiling() else nullcontext():
             for work in works:
@@ -283,6 +286,11 @@ class MemoryExchange:
     def __init__(self, world: World):
         self.rank, self._mailbox = world.rank, cast(dict, world.mailbox)
         self._copies: dict[int, list] = {}  # by channel: copies of the last two messages, oldest first
+        self._observer: Callable[..., Callable[[], None]] | None = None
+
+    def observe(self, observer: Callable[..., Callable[[], None]]) -> None:
+        "Call `observer(group, channel, bytes, is_summed, is_queued)` at each start, and its result before each wait."
+        self._observer = observer
 
     def _copy(self, message: Tensor, channel: int) -> Tensor:
         old, new = self._copies.get(channel, (None, None))
@@ -311,18 +319,22 @@ class MemoryExchange:
         summed: bool = False,  # whether only the sum of the messages is needed
     ) -> Pending:
         "Start exchanging a message with the other members of a group."
+        return self._start(message, group, channel, summed, is_queued=False)
+
+    def _start(self, message: Tensor, group: tuple[int, ...], channel: int, summed: bool, is_queued: bool) -> Pending:
         m, size = len(group), message.numel() * message.element_size()
+        on_wait = self._observer(group, channel, size, summed, is_queued) if self._observer else None
         if summed and m > 2:
             total = self._join((channel, group), [])
             total[:] = [total[0].add_(message) if total else message.clone()]
-            return _PendingSum(group, [message], [], size * 2 * (m - 1) // m, total)
+            return _PendingSum(group, [message], [], size * 2 * (m - 1) // m, total, on_wait=on_wait)
         messages = self._join((channel, group), [None] * m)
         messages[group.index(self.rank)] = self._copy(message, channel)
-        return Pending(group, messages, [], size * (m - 1))
+        return Pending(group, messages, [], size * (m - 1), on_wait=on_wait)
 
     def enqueue(self, message: Tensor, group: tuple[int, ...]) -> Pending:
         "Like `start`, but any number of exchanges may be pending."
-        pending = self.start(message, group)
+        pending = self._start(message, group, 0, summed=False, is_queued=True)
         del self._copies[0]
         return pending
 
