@@ -80,7 +80,7 @@ def _settings_of(arm: Arm) -> str:  # TOML
         *["wire", "topology", "outer_lr", "outer_momentum"] * cfg.streams,
     ]
     values = cfg.model_dump(mode="json", exclude_none=True)
-    differ = cfg.model_dump(mode="json", exclude_none=True, exclude_defaults=True)
+    differ = {key: value for key, value in values.items() if value != TrainConfig.model_fields[key].default}
     return tomli_w.dumps({key: values[key] for key in always if key in values} | differ)
 
 

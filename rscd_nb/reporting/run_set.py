@@ -116,7 +116,7 @@ def _names(names: Sequence[str]) -> str:
     return listed([plain(name) for name in names])
 
 
-def accounting_section(report: RunSet) -> Iterator[Block]:
+def accounting_section(report: RunSet, has_simulated_times: bool = False) -> Iterator[Block]:
     "How many runs the report has, and which runs or times it leaves out."
     yield "## Runs"
     runs, missing = report.runs, len(report.left_out) + len(report.damaged)
@@ -132,6 +132,8 @@ def accounting_section(report: RunSet) -> Iterator[Block]:
     lines = [f"{_names(names)}: {report.left_out[names[0]]}." for names in reasons]
     yield "\n".join(f"- {line}" for line in [*lines, *map(plain, report.damaged)])
     for untimed in grouped((run for run in runs if run.untimed), lambda run: run.untimed):
+        if has_simulated_times and untimed[0].setting.simulated:
+            continue
         which = "all runs" if len(untimed) == len(runs) else _names([run.record["run"] for run in untimed])
         if untimed[0].setting.simulated and len(untimed) < len(runs):
             which = counted(len(untimed), "run")
