@@ -1,0 +1,206 @@
+"""Tune and train the methods of equal_traffic.md, two runs at a time.
+
+    python config/study/equal_traffic.py CIFAR10   (about twenty hours on two cores; the same command resumes)
+
+CIFAR10 is the folder of config/data/cifar10.toml, with train/ and test/, or train.zip and test.zip. Runs in runs/ and
+in reports/records count as done. The sweeps of all runs so far are written to runs/equal_traffic."""
+
+import shutil
+import sys
+import zipfile
+from collections.abc import Iterator
+from pathlib import Path, PurePosixPath
+from typing import Any, NamedTuple
+
+import tomli_w
+
+from rscd_nb.analysis.runs import Run
+from rscd_nb.analysis.study import by_experiment, experiment_of, load_both
+from rscd_nb.config import load_config
+from rscd_nb.core import Stopped, UserError, write_atomic
+from rscd_nb.jobs.sweep import load_sweep, run_side_by_side
+
+RUNS, IMAGES = Path("runs"), Path("data/cifar10_held_out")
+DATA, TRAIN = "config/data/cifar10_held_out.toml", "config/train/cifar10.toml"
+HELD_OUT, BATCH = 500, 32  # per class, and per machine
+TRIALS, TUNING_EPOCHS, TUNING_SEED = 8, 5, 100
+EPOCHS, SEEDS, ONE_MACHINE_EPOCHS = 18, (101, 102, 103), (2, 4, 9, 18)
+MOMENTA, OUTER_RATES = (0.0, 0.3, 0.6, 0.8, 0.9, 0.95), (0.3, 0.5, 0.7, 1.0, 1.4, 2.0)
+Keys = dict[str, Any]  # of a training configuration
+
+
+class Arm(NamedTuple):
+    """A method in a setting."""
+
+    name: str
+    machines: int
+    keys: Keys
+    first: Keys  # the first guess of the tuned keys
+    has_adaptive_step: bool = False  # whether the search begins with the default outer step
+
+
+def averaging(name: str, machines: int, every: int) -> list[Arm]:
+    """DiLoCo, Streaming DiLoCo and local SGD."""
+    diloco = dict(strategy="diloco", wire="int4", sync_every=every)
+    first = dict(lr=8e-3, outer_momentum=0.6, outer_lr=1.0 if every > 3 else 0.7)
+    return [
+        Arm(f"{name}_diloco", machines, diloco, first),
+        Arm(f"{name}_streaming_diloco", machines, diloco | dict(fragments=min(4, every), overlap=1), first),
+        Arm(f"{name}_local_sgd", machines, diloco | dict(outer_lr=1.0, outer_momentum=0.0), dict(lr=16e-3)),
+    ]
+
+
+def references(name: str, machines: int, lr: float) -> list[Arm]:
+    return [
+        Arm(f"{name}_allreduce", machines, {}, dict(lr=lr)),
+        Arm(f"{name}_decent_dp", machines, dict(strategy="decent-dp"), dict(lr=lr)),
+    ]
+
+
+GOSSIP = dict(strategy="gossip", correct_noise=True)
+STREAM, SPARSE = GOSSIP | dict(overlap=2), dict(strategy="gossip", wire="sparse", overlap=2)
+OUTER = dict(lr=8e-3, outer_momentum=0.6, outer_lr=0.7)
+SETTINGS = {  # in the order in which they are trained
+    "eight machines, 0.25 bits": [
+        Arm("eight_slow_stream", 8, STREAM | dict(wire="int2", sync_every=9), OUTER),
+        Arm("eight_slow_sparse", 8, SPARSE | dict(sync_every=7), dict(lr=16e-3)),
+        *averaging("eight_slow", 8, 29),
+        Arm("eight_slow_accumulation", 8, dict(accumulate=7), dict(lr=32e-3)),
+        *references("eight", 8, 16e-3),
+        Arm("one_machine", 1, {}, dict(lr=4e-3)),
+    ],
+    "eight machines, 2.5 bits": [
+        Arm("eight_fast_gossip", 8, GOSSIP | dict(wire="int2"), dict(lr=16e-3)),
+        *averaging("eight_fast", 8, 3),
+        Arm("eight_fast_powersgd", 8, dict(wire="lowrank", wire_rank=8), dict(lr=16e-3)),
+    ],
+    "two machines, 0.25 bits": [
+        Arm("two_slow_stream", 2, STREAM | dict(wire="int4", sync_every=18), OUTER, has_adaptive_step=True),
+        Arm("two_slow_sparse", 2, SPARSE | dict(sync_every=1, overlap=1), dict(lr=8e-3)),
+        *averaging("two_slow", 2, 16),
+        Arm("two_slow_accumulation", 2, dict(accumulate=4), dict(lr=16e-3)),
+        *references("two", 2, 8e-3),
+    ],
+}
+
+
+def neighbors(point: Keys, key: str) -> list[Keys]:
+    """The settings that differ from `point` by one step in one key, the lower first."""
+    if key == "lr":
+        return [point | {key: point[key] * factor} for factor in (0.5, 2)]
+    values = MOMENTA if key == "outer_momentum" else OUTER_RATES
+    at = values.index(point[key])
+    return [point | {key: values[k]} for k in (at - 1, at + 1) if 0 <= k < len(values)]
+
+
+def candidates(arm: Arm, tried: list[tuple[Keys, float]]) -> Iterator[Keys]:
+    """Settings in the order of the search, given the earlier ones with their losses."""
+    yield from [dict(lr=arm.first["lr"])] * arm.has_adaptive_step
+    yield arm.first
+    best = min(tried, key=lambda trial: trial[1])[0]
+    for key in sorted(best, key=lambda key: len({point.get(key) for point, _ in tried})):
+        around = neighbors(best, key)
+        yield from around[::-1] if best[key] > arm.first[key] else around
+    if len(best) < len(arm.first):  # the adaptive step leads, so give the fixed ones its rate
+        fixed = arm.first | best
+        yield from [fixed, *neighbors(fixed, "outer_momentum")[::-1], *neighbors(fixed, "outer_lr")]
+    for exponent in (0.5, -0.5, 0.25, -0.25, 1.5, -1.5, 2, -2):
+        yield best | {"lr": float(f"{best['lr'] * 2**exponent:.2g}")}
+
+
+def cell(arm: Arm, tuned: Keys, epochs: int = TUNING_EPOCHS, seed: int = TUNING_SEED) -> Keys:
+    """A run, as the keys of a sweep. Only the runs that are compared are scored on the test set."""
+    is_tuning, batch = seed == TUNING_SEED, BATCH * arm.machines * arm.keys.get("accumulate", 1)
+    keys = dict(name=f"{'tuning_' * is_tuning}{arm.name}", simulate=arm.machines, batch_size=batch)
+    keys |= arm.keys | tuned | dict(epochs=epochs, eval_every=epochs if is_tuning else 3, seed=seed)
+    return {f"train.{key}": value for key, value in keys.items()} | {
+        "data.partition_seed": seed,
+        "data.test": not is_tuning,
+    }
+
+
+def run_of(keys: Keys, known: dict[str, Run]) -> Run | None:
+    overrides = [f"{key}={str(value).lower() if isinstance(value, bool) else value}" for key, value in keys.items()]
+    return known.get(experiment_of(load_config(DATA, TRAIN, overrides), 1))
+
+
+def cells_of(arm: Arm, known: dict[str, Run]) -> tuple[list[Keys], list[Keys]]:
+    """The tuning runs up to the first that is missing, and once none is, the runs that are compared."""
+    tried: list[tuple[Keys, float]] = []
+    cells = []
+    while len(tried) < TRIALS:
+        point = next(point for point in candidates(arm, tried) if point not in [done for done, _ in tried])
+        cells.append(cell(arm, point))
+        if not (run := run_of(cells[-1], known)):
+            return cells, []
+        tried.append((point, run.record["final"]["val_loss"]))
+    best, lengths = min(tried, key=lambda trial: trial[1])[0], ONE_MACHINE_EPOCHS if arm.machines == 1 else [EPOCHS]
+    return cells, [cell(arm, best, epochs, seed) for epochs in lengths for seed in SEEDS]
+
+
+def write_sweep(name: str, cells: list[Keys]) -> Path:
+    sweep = {"data": [DATA], "train": [TRAIN], "set": {"run": cells}}
+    return write_atomic(RUNS / "equal_traffic" / f"{name}.toml", tomli_w.dumps(sweep))
+
+
+def train_next(arms: list[Arm]) -> bool:
+    """Train each arm's next tuning run, or else all runs that are compared. Returns whether any was missing."""
+    known = by_experiment(load_both(RUNS)[0])
+    everything = [cells_of(arm, known) for setting in SETTINGS.values() for arm in setting]
+    for name, parts in zip(("equal_traffic_tuning", "equal_traffic"), zip(*everything)):
+        write_sweep(name, [keys for cells in parts for keys in cells])
+    for parts in zip(*(cells_of(arm, known) for arm in arms)):
+        if missing := [keys for cells in parts for keys in cells if not run_of(keys, known)]:
+            run_side_by_side(load_sweep(write_sweep("next", missing)), [*range(len(missing))], 2, 1, RUNS)
+            if not any(run_of(keys, by_experiment(load_both(RUNS)[0])) for keys in missing):
+                raise UserError(f"none of {len(missing)} runs has finished; see rscd runs.")
+            return True
+    return False
+
+
+def source_images(source: Path, split: str) -> dict[tuple[str, ...], bytes]:
+    """The JPEG files of a split, by class and name."""
+    if (source / split).is_dir():
+        return {path.parts[-2:]: path.read_bytes() for path in (source / split).glob("*/*.jpg")}
+    if not zipfile.is_zipfile(source / f"{split}.zip"):
+        raise UserError(f"{source} has neither {split}/ nor {split}.zip; see config/data/cifar10.toml.")
+    with zipfile.ZipFile(source / f"{split}.zip") as archive:
+        return {
+            PurePosixPath(name).parts[-2:]: archive.read(name) for name in archive.namelist() if name[-4:] == ".jpg"
+        }
+
+
+def hold_out(source: Path) -> None:
+    """Copy CIFAR-10 to `IMAGES`, with the last training images of each class in val/."""
+    splits, partial = {split: source_images(source, split) for split in ("train", "test")}, IMAGES.with_suffix(".part")
+    if [*map(len, splits.values())] != [50_000, 10_000]:
+        raise UserError(f"{source} does not have 50,000 training and 10,000 test images; see config/data/cifar10.toml.")
+    held_out = [
+        key
+        for label in {key[0] for key in splits["train"]}
+        for key in sorted(k for k in splits["train"] if k[0] == label)[-HELD_OUT:]
+    ]
+    splits["val"] = {key: splits["train"].pop(key) for key in held_out}
+    shutil.rmtree(partial, ignore_errors=True)
+    for split, images in splits.items():
+        for (label, name), content in images.items():
+            (partial / split / label).mkdir(parents=True, exist_ok=True)
+            (partial / split / label / name).write_bytes(content)
+    partial.rename(IMAGES)
+
+
+def main(source: str = "data/cifar10") -> None:
+    if not IMAGES.is_dir():
+        hold_out(Path(source))
+    for name, arms in SETTINGS.items():
+        print(name, flush=True)
+        while train_next(arms):
+            pass
+    print(f"all runs have finished; their sweeps are in {RUNS / 'equal_traffic'}")
+
+
+if __name__ == "__main__":
+    try:
+        main(*sys.argv[1:2])
+    except (UserError, Stopped) as e:
+        sys.exit(str(e))
