@@ -487,7 +487,7 @@ def init_command(
 def study_command(
     folder: Annotated[Path, typer.Argument(parser=expand, help="One TOML file per question.")] = Path("config/study"),
     list_: Annotated[bool, typer.Option("--list", help="Only list each question's records, commits, background CPU load and remaining command.")] = False,
-    only: Annotated[Optional[list[int]], typer.Option(metavar="NUMBER", help="Select a question; repeatable.", min=0)] = None,
+    only: Annotated[Optional[list[str]], typer.Option(metavar="QUESTION", help="Select a question by its name or number, as --list shows them; repeatable.")] = None,
     jobs: Annotated[int, typer.Option(help="Concurrent simulated runs. Timed runs always run alone.", min=1)] = 1,
     runs: Annotated[Path, typer.Option(parser=expand, help="Folder for new records; those in reports/records also count.")] = Path("runs"),
     anew: Annotated[bool, typer.Option("--anew", help="Ignore reports/records. Prints a time estimate first.")] = False,
@@ -500,7 +500,7 @@ def study_command(
 
     rscd study --list
 
-    rscd study --only 3 --only 7 --jobs 2
+    rscd study --only step-time --only 7 --jobs 2
     """
     with fast_imports():
         from rscd_nb.analysis.study import RECORDS, load_both, load_study, run_study, study_table

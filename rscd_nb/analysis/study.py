@@ -102,7 +102,7 @@ def load_question(
 
 def load_study(
     folder: str | Path = "config/study",  # with files NN-name.toml
-    only: tuple[int, ...] = (),  # numbers of questions; none: all
+    only: tuple[int | str, ...] = (),  # numbers of questions, or the names that follow them; none: all
 ) -> list[Question]:  # by number; raises UserError
     "Read the questions of a study."
     files: dict[int, Path] = {}
@@ -117,9 +117,14 @@ def load_study(
     if only and (place := locate(folder)).resolve().match("config/study"):
         legacy = Path(os.path.normpath(place / "../legacy")).glob("[0-9][0-9]-*.toml")
         files = dict(sorted(({int(path.name[:2]): path for path in legacy} | files).items()))
-    if unknown := [number for number in only if number not in files]:
-        raise UserError(f"there is no question {unknown[0]} in {folder}; there are {', '.join(map(str, files))}.")
-    return [load_question(path) for number, path in files.items() if number in (only or files)]
+    names = {
+        number: {str(number), path.name[:2], path.stem[3:].lower(), path.stem.lower()} for number, path in files.items()
+    }
+    wanted = {str(one).lower() for one in only}
+    if unknown := [one for one in only if not any(str(one).lower() in own for own in names.values())]:
+        known = ", ".join(f"{path.stem[3:]} ({number})" for number, path in files.items())
+        raise UserError(f"there is no question {unknown[0]} in {folder}; there are {known}.")
+    return [load_question(path) for number, path in files.items() if not only or wanted & names[number]]
 
 # %% ../../nbs/analysis/study.ipynb #61c1e86c
 TRIFLES = ("name", "wandb", "log_every", "keep_checkpoints", "save_minutes")  # settings that change no number
@@ -248,7 +253,7 @@ def study_table(
     known, lines = by_experiment(runs), []
     for q in questions:
         margin = "time" if q.margin is None else f"accuracy, margin {q.margin:g} point{'s' * (q.margin != 1)}"
-        lines += ["", f"{q.number}. {q.question} ({margin})"]
+        lines += ["", f"{q.number}. {q.question} ({q.path.stem[3:]}; {margin})"]
         for s in sources_of(q, runs, benches, known):
             count = (
                 f"{len(s.records)} of {s.wanted} runs"
