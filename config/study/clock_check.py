@@ -36,7 +36,7 @@ from rscd_nb.distributed.comm.process_group import World, gather, process_group
 from rscd_nb.jobs.netlab import Network, network
 from rscd_nb.models.resnet50 import make_model
 
-RECORD, JOURNAL = Path("runs/clock_check.json"), Path("runs/clock_check.jsonl")
+RECORD, JOURNAL = Path("runs/clock_check.json"), Path("runs/clock_check.part/turns.jsonl")
 SLEEP, WORKERS, BATCH, CLASSES = 0.2, 4, 4, 10  # images per worker
 WARM_UP, LEAD, STEPS = 3, 2, 8  # on an unlimited link, to fill the pipeline, and timed
 METHODS: dict[str, dict[str, Any]] = {
