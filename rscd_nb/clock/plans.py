@@ -7,10 +7,10 @@ __all__ = []
 
 # %% ../../nbs/clock/plans.ipynb #101f398f
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import count, islice, permutations
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -262,7 +262,7 @@ _RULE_CALLS = {  # the blocking calls of a step, and whether each sends the whol
 }
 
 
-def rule_call(at: float, slot: str, call: str, sizes: dict[tuple[int, ...], int]) -> list[Event]:
+def rule_call(at: float, slot: str, call: str, sizes: Mapping[Any, int]) -> list[Event]:
     "The events that start a rule's call, given the bytes for each edge, or for the group of an average."
     edges, growth = tuple(sizes), float(max(sizes.values(), default=0) > _SCALARS)
     start = Event(at, slot, Exchange("sum" if call == "average" else "send", edges, tuple(sizes.values()), growth))

@@ -31,7 +31,7 @@ from rscd_nb.clock.plans import (
     rule_call,
 )
 from rscd_nb.distributed.comm.neighbors import Call, message_bytes
-from rscd_nb.distributed.comm.transport import Pending
+from rscd_nb.distributed.comm.transport import MemoryExchange, Pending
 
 # %% ../../nbs/clock/recorder.ipynb #acae32d5
 class _RuleLog:
@@ -98,7 +98,7 @@ class _EngineLog:
         if job.workers > len(replicas):  # a machine's workers wait together
             self._buckets = [Bucket(bucket.weights) for bucket in self._buckets]
         for rank, replica in enumerate(replicas):
-            replica.exchange.observe(partial(self._started, rank))
+            cast(MemoryExchange, replica.exchange).observe(partial(self._started, rank))
 
     def _bucket_of(self, channel: int) -> int:
         return channel // self._channels % len(self._buckets)  # a subclass's own channels follow the engine's
@@ -154,7 +154,7 @@ def _in_flight(parallel: Simulated) -> Iterator[tuple[int, Pending]]:
     for rank, replica in enumerate(cast(list[Gossip], parallel.virtual)):
         for bucket in replica.buckets:
             held = bucket.stream.exchanges() if bucket.stream else [bucket.pending]
-            for pending in filter(None, (*held, bucket.moment and bucket.moment.pending)):
+            for pending in filter(None, (*held, bucket.moment.pending if bucket.moment else None)):
                 yield rank, pending
 
 # %% ../../nbs/clock/recorder.ipynb #db8d07eb

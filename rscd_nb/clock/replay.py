@@ -214,7 +214,9 @@ class _Compiler:
         tables = np.array(self._transfers, _TRANSFER), np.array(self._flows, _FLOW)
         busy = np.full((4 * pattern.workers, _PERIODS, 2), -1.0)
         queues = np.zeros((len(self._queues), 1 if self._machines.tree else 2))
-        done = np.zeros((max(0, events["age"].max()) + 1, len(slots), pattern.workers))
+        done = np.zeros(
+            (max([0, *(event.age for step in pattern.kinds for event in step.events)]) + 1, len(slots), pattern.workers)
+        )
         return np.cumsum([0, *map(len, steps)]), events, *tables, busy, queues, done
 
 # %% ../../nbs/clock/replay.ipynb #a72ac388

@@ -95,8 +95,8 @@ def _draw_steps(ax: Axes, pattern: Pattern, machines: Machines, straggler: Strag
     "Returns the activities that it has drawn."
     excerpt = _excerpt(pattern, machines)
     spans = [span for span in spans_of(excerpt, machines, straggler) if span.step >= len(excerpt.order) - _SHOWN]
-    ranks = {*range(min(MAX_RANKS, pattern.workers))}
-    ranks = sorted(ranks if straggler.rank in (None, *ranks) else ranks - {MAX_RANKS - 1} | {straggler.rank})
+    ranks = [*range(min(MAX_RANKS, pattern.workers))]
+    ranks[-1] = max(ranks[-1], straggler.rank or 0)
     spans = [span for span in spans if span.rank in ranks]
     zero, end = min(span.begin for span in spans), max(span.end for span in spans)
     for row, rank in enumerate(ranks):

@@ -50,11 +50,11 @@ from rscd_nb.analysis.training_time import (
 from rscd_nb.benchmarks import clusters
 from rscd_nb.benchmarks.bench import method_words
 from rscd_nb.benchmarks.clusters import machines_of, read_bench
-from rscd_nb.legacy.cost import ERROR, LOW, Link, Machines, message_bytes, message_from, rho, traffic_of
 from rscd_nb.benchmarks.netbench import NEAR
 from rscd_nb.config import TrainConfig
 from rscd_nb.core import UserError, parse_rate, rate_name, write_atomic
 from rscd_nb.distributed.topology import make_topology
+from rscd_nb.legacy.cost import ERROR, LOW, Link, Machines, message_bytes, message_from, rho, traffic_of
 from rscd_nb.legacy.rates import Method, at_best
 from rscd_nb.legacy.runs import (
     by_learning_rate,
