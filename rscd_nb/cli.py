@@ -494,7 +494,7 @@ def study_command(
 ):
     """Run the study's missing sweeps and benchmarks. Resumes if interrupted.
 
-    A question file lists sweeps, benchmarks and an equivalence margin. Timings need an idle machine, and slow links need iproute2 and root or user namespaces; what cannot run is reported and skipped.
+    A question file lists sweeps, benchmarks and an equivalence margin. Timings need an idle machine, and slow links need iproute2 and root or user namespaces; what cannot run is reported and skipped. The questions in config/legacy run only when --only names them.
 
     Examples:
 
@@ -618,7 +618,7 @@ def export_command(
 def report(
     runs: Annotated[Path, typer.Option(parser=expand, help="Folder of runs.")] = Path("runs"),
     out: Annotated[Optional[Path], typer.Option(parser=expand, help="Folder for method.md, results.md, report.html and figures/ (default: RUNS/report).")] = None,
-    readme: Annotated[Optional[Path], typer.Option(parser=expand, help="Markdown file whose sections Method and Results get the report. With this project's records, selects the study's pages and writes its whole README.")] = None,
+    readme: Annotated[Optional[Path], typer.Option(parser=expand, help="Markdown file whose sections Method and Results get the report.")] = None,
     network: Annotated[Optional[str], typer.Option(metavar="SPEED", help="Add simulated times, for this bandwidth and one-way latency of each machine, such as 1gbit+5ms. Needs --compute.")] = None,
     compute: Annotated[Optional[str], typer.Option(metavar="TIME", help="A worker's compute time per step, such as 60ms.")] = None,
     parameters: Annotated[Optional[str], typer.Option(metavar="COUNT", help="Scale the messages to a model of this size, such as 23.5e6.")] = None,
