@@ -32,10 +32,8 @@ def images_of(run: Run, runs: Path) -> RoadData | None:
     return None
 
 # %% ../../nbs/analysis/mistakes.ipynb #8796a80d
-def _astray(run: Run, folder: Path, most: int) -> list[Mistake]:
-    "Validation photographs that a run's model gets wrong; none if the images are others now."
-    if (data := images_of(run, folder.parent)) is None:
-        return []
+def misclassified(run: Run, folder: Path, data: RoadData, most: int = 200) -> list[Mistake]:
+    "The model's errors on at most `most` validation images of the three classes with the most errors."
     from rscd_nb.inference.classifier import load_classifier  # torch, which most reports need not wait for
 
     record = run.record
@@ -50,7 +48,7 @@ def _astray(run: Run, folder: Path, most: int) -> list[Mistake]:
         Mistake(answer.path, true, *said) for true, answer in named for said in answer.shares.items() if said[0] != true
     ]
 
-
+# %% ../../nbs/analysis/mistakes.ipynb #904dd375
 def draw_astray(
     runs: list[Run],  # of one setting, with confusion matrices
     folder: str | Path,  # that holds their folders
@@ -61,8 +59,10 @@ def draw_astray(
         place = Path(folder) / run.record["run"]
         if not (place / "checkpoints" / "model.pt").is_file():
             continue
+        if (data := images_of(run, place.parent)) is None:
+            return None
         try:
-            mistakes = _astray(run, place, most)
+            mistakes = misclassified(run, place, data, most)
         except (OSError, UserError):  # the model cannot be loaded
             return None
         method = plain(method_names(runs)[in_words(run.rule)])
