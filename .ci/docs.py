@@ -229,19 +229,30 @@ def sidebar_entries() -> list[Any]:
     return list(on_site(yaml.safe_load(file.read_text())["website"]["sidebar"]["contents"]))
 
 
+def is_heading(item: dict) -> bool:
+    """Whether a section consists of sections."""
+    return isinstance(item["contents"][0], dict)
+
+
 def code_sections() -> list[dict]:
-    """The sections of the developer guide."""
-    return [item for item in sidebar_entries() if isinstance(item, dict) and not is_for_users(item)]
+    """The sections of the developer guide that list pages."""
+    outer = [item for item in sidebar_entries() if isinstance(item, dict) and not is_for_users(item)]
+    return [section for item in outer for section in (item["contents"] if is_heading(item) else [item])]
 
 
 def developer_sidebar(expanded: str | None = None) -> dict:
     """The pages of one section, and a link to each other section.
 
     Quarto renders the sidebar anew for every page, so one with all notebooks would slow the build."""
-    contents: list[Any] = [*TO_CHANGE]
-    for item in filterfalse(is_for_users, sidebar_entries()):
-        is_collapsed = isinstance(item, dict) and item["section"] != expanded
-        contents.append({"text": item["section"], "href": item["contents"][0]} if is_collapsed else item)
+
+    def entry(item: Any) -> Any:
+        if not isinstance(item, dict) or item["section"] == expanded:
+            return item
+        if is_heading(item):
+            return item | {"contents": [entry(section) for section in item["contents"]]}
+        return {"text": item["section"], "href": item["contents"][0]}
+
+    contents = [*TO_CHANGE, *map(entry, filterfalse(is_for_users, sidebar_entries()))]
     return {"id": expanded or "change", "title": "Developer guide", "contents": contents}
 
 

@@ -76,18 +76,6 @@ website:
           - data/17_synthetic.ipynb
           - data/patches.ipynb
           - data/stand_in.ipynb
-      - section: Data preparation
-        contents:
-          - data/prepare/split.ipynb
-          - data/prepare/parquet.ipynb
-          - data/prepare/jpegs.ipynb
-          - data/prepare/tables.ipynb
-          - data/prepare/file_names.ipynb
-          - data/prepare/columns.ipynb
-          - data/prepare/class_names.ipynb
-          - data/prepare/labels.ipynb
-          - data/prepare/class_folders.ipynb
-          - data/prepare/sequences.ipynb
       - section: Models and optimization
         contents:
           - models/model.ipynb
@@ -172,38 +160,6 @@ website:
           - distributed/wrapper/several_machines.ipynb
           - distributed/wrapper/other_loops.ipynb
           - distributed/wrapper/ddp_parity.ipynb
-      - section: Launcher
-        contents:
-          - launcher/rendezvous.ipynb
-          - launcher/job_spec.ipynb
-          - launcher/server.ipynb
-          - launcher/client.ipynb
-          - launcher/connection.ipynb
-          - launcher/clock.ipynb
-          - launcher/network_check.ipynb
-          - launcher/wsl.ipynb
-          - launcher/attempt.ipynb
-          - launcher/outcome.ipynb
-          - launcher/agent.ipynb
-          - launcher/cluster.ipynb
-          - launcher/progress.ipynb
-          - launcher/status_line.ipynb
-      - section: Running and comparing scripts
-        contents:
-          - scripts/run.ipynb
-          - scripts/worker.ipynb
-          - scripts/patch_ddp.ipynb
-          - scripts/group_check.ipynb
-          - scripts/traffic.ipynb
-          - scripts/final_model.ipynb
-          - scripts/compare.ipynb
-          - scripts/recorder.ipynb
-          - scripts/verdict.ipynb
-          - scripts/file_guard.ipynb
-          - scripts/file_changes.ipynb
-          - scripts/system_calls.ipynb
-          - scripts/saved_files.ipynb
-          - scripts/rollback.ipynb
       - section: Update rules
         contents:
           - algorithms/update_rule.ipynb
@@ -268,17 +224,6 @@ website:
           - training/run_warnings.ipynb
           - training/43_track.ipynb
           - training/metrics.ipynb
-      - section: Inference
-        contents:
-          - inference/classifier.ipynb
-          - inference/image_search.ipynb
-          - inference/ground_truth.ipynb
-          - inference/export.ipynb
-          - inference/mistakes.ipynb
-          - inference/photo_map.ipynb
-          - inference/photo_page.ipynb
-          - inference/workbook.ipynb
-          - inference/classify.ipynb
       - section: Jobs
         contents:
           - jobs/51_processes.ipynb
@@ -385,6 +330,63 @@ website:
           - explore/topologies.ipynb
           - explore/runs.ipynb
           - explore/advice.ipynb
+      - section: Extras
+        contents:
+          - section: Running and comparing scripts
+            contents:
+              - scripts/run.ipynb
+              - scripts/worker.ipynb
+              - scripts/patch_ddp.ipynb
+              - scripts/group_check.ipynb
+              - scripts/traffic.ipynb
+              - scripts/final_model.ipynb
+              - scripts/compare.ipynb
+              - scripts/recorder.ipynb
+              - scripts/verdict.ipynb
+              - scripts/file_guard.ipynb
+              - scripts/file_changes.ipynb
+              - scripts/system_calls.ipynb
+              - scripts/saved_files.ipynb
+              - scripts/rollback.ipynb
+          - section: Launcher
+            contents:
+              - launcher/rendezvous.ipynb
+              - launcher/job_spec.ipynb
+              - launcher/server.ipynb
+              - launcher/client.ipynb
+              - launcher/connection.ipynb
+              - launcher/clock.ipynb
+              - launcher/network_check.ipynb
+              - launcher/wsl.ipynb
+              - launcher/attempt.ipynb
+              - launcher/outcome.ipynb
+              - launcher/agent.ipynb
+              - launcher/cluster.ipynb
+              - launcher/progress.ipynb
+              - launcher/status_line.ipynb
+          - section: Inference
+            contents:
+              - inference/classifier.ipynb
+              - inference/image_search.ipynb
+              - inference/ground_truth.ipynb
+              - inference/export.ipynb
+              - inference/mistakes.ipynb
+              - inference/photo_map.ipynb
+              - inference/photo_page.ipynb
+              - inference/workbook.ipynb
+              - inference/classify.ipynb
+          - section: Data preparation
+            contents:
+              - data/prepare/split.ipynb
+              - data/prepare/parquet.ipynb
+              - data/prepare/jpegs.ipynb
+              - data/prepare/tables.ipynb
+              - data/prepare/file_names.ipynb
+              - data/prepare/columns.ipynb
+              - data/prepare/class_names.ipynb
+              - data/prepare/labels.ipynb
+              - data/prepare/class_folders.ipynb
+              - data/prepare/sequences.ipynb
       - section: End-to-end tests
         contents:
           - experiments/loop.ipynb
