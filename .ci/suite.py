@@ -32,7 +32,7 @@ ALIASES = {  # notebooks that PART also finds by an earlier name or number
     "analysis/spreadsheet": "70_spreadsheet",
     "analysis/compare": "71_compare",
     "analysis/figures": "72_figures",
-    "analysis/race": "73_race",
+    "reporting/equal_traffic": "73_race",
     "analysis/best_method": "74_best",
     "analysis/mistakes": "74_mistakes",
     "analysis/training_time": "75_arms",

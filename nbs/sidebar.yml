@@ -266,7 +266,6 @@ website:
           - analysis/spreadsheet.ipynb
           - analysis/compare.ipynb
           - analysis/figures.ipynb
-          - analysis/race.ipynb
           - analysis/stream_race.ipynb
           - analysis/road_surfaces.ipynb
           - analysis/headline.ipynb

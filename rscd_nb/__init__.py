@@ -58,6 +58,7 @@ _MOVED = {  # released modules, and their present places
     "analysis.arms": "analysis.training_time",
     "analysis.best": "analysis.best_method",
     "analysis.prose": "analysis.report_text",
+    "analysis.race": "reporting.equal_traffic",
     "analysis.words": "analysis.number_format",
     "data.found": "inference.image_search",
     "data.ground_truth": "inference.ground_truth",

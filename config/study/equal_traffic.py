@@ -176,8 +176,16 @@ def stages(arms: list[Arm], known: dict[str, Run]) -> list[list[Keys]]:
 
 
 def write_sweep(name: str, cells: list[Keys]) -> Path:
-    sweep = {"data": [DATA], "train": [TRAIN], "set": {"run": cells}}
-    return write_atomic(RUNS / "equal_traffic" / f"{name}.toml", tomli_w.dumps(sweep))
+    rows = ["    { " + ", ".join(tomli_w.dumps(keys).splitlines()) + " }," for keys in cells]
+    lines = [
+        "# Written by config/study/equal_traffic.py, which also prepares the images.",
+        f'data = ["{DATA}"]',
+        f'train = ["{TRAIN}"]',
+        "\n[set]\nrun = [",
+        *rows,
+        "]\n",
+    ]
+    return write_atomic(RUNS / "equal_traffic" / f"{name}.toml", "\n".join(lines))
 
 
 def train_next(arms: list[Arm]) -> bool:

@@ -186,26 +186,6 @@ def draw_curves(
         fig.legend(*first.get_legend_handles_labels(), fontsize=8, loc="outside right upper")
     return fig
 
-# %% ../../nbs/analysis/figures.ipynb #3f0c1ad7
-def draw_race(
-    rows: pd.DataFrame,  # a run's score each: label, seconds, top1
-    reached: dict[str, str],  # by label: when it reached the target, in words; in the order of the legend
-    target: float,  # top-1, percent
-) -> Figure:
-    "Top-1 by time: a line through the means of the seeds, and a band from the lowest to the highest."
-    fig, ax = plt.subplots(figsize=(8, 4), layout="constrained")
-    for label, words in reached.items():
-        curve = rows[rows["label"] == label].groupby("seconds")["top1"].agg(["min", "mean", "max"])
-        colour = colour_of_label("compute only" if label.startswith("one machine") else label)
-        is_variant = "larger batch" in label
-        ax.fill_between(curve.index, curve["min"], curve["max"], color=colour, alpha=0.2, lw=0)
-        ax.plot(curve["mean"], "--" if is_variant else "-", color=colour, marker="o", ms=3, label=f"{label}: {words}")
-    ax.axhline(target, color="0.4", lw=1, ls=":")
-    ax.set(xlabel="training time (s)", ylabel="top-1 accuracy (%)", xlim=(0, None))
-    ax.legend(loc="lower right", fontsize=9, title=f"time to {target:g} %", alignment="left")
-    ax.grid(alpha=0.3)
-    return fig
-
 # %% ../../nbs/analysis/figures.ipynb #5207b6fe
 MAX_NAMED_CLASSES = 60
 
