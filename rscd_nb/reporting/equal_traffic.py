@@ -194,10 +194,11 @@ _VARIED = [*TUNED, "wire", "sync_every", "overlap"]
 def tuning_runs(
     runs: list[Run],  # of any experiments
 ) -> pd.DataFrame:  # a row per run
-    "The settings that the search tried, with their losses on the held-out images."
-    rows = []
+    "The settings that the search tried for the methods that have a test score, with their held-out losses."
+    runs = [run for run in runs if run.setting.data == "cifar10_held_out"]
+    searches, rows = {f"tuning_{run.record['arm']}" for run in runs if "test" in run.record}, []
     for run in runs:
-        if run.setting.data == "cifar10_held_out" and run.record["arm"].startswith("tuning_"):
+        if run.record["arm"] in searches:
             train = run.record["config"]["train"]
             rows.append((*arm_of(run), run.setting.workers, *map(train.get, _VARIED), run.record["final"]["val_loss"]))
     return pd.DataFrame(rows, columns=["setting", "method", "machines", *_VARIED, "loss"])
