@@ -24,11 +24,12 @@ RUNS, IMAGES = Path("runs"), Path("data/cifar10_held_out")
 DATA, TRAIN = "config/data/cifar10_held_out.toml", "config/train/cifar10.toml"
 HELD_OUT, BATCH = 500, 32  # per class, and per machine
 TRIALS, REFERENCE_TRIALS, TUNING_EPOCHS, TUNING_SEED = 12, 6, 5, 100
-BEFORE_PROBES = 4  # trials
+BEFORE_PROBES, BEFORE_RESTART = 4, 8  # trials
 EPOCHS, SEEDS, ONE_MACHINE_EPOCHS = 18, (101, 102, 103), (2, 4, 9, 18)
 MOMENTA, OUTER_RATES = (0.0, 0.3, 0.6, 0.8, 0.9, 0.95), (0.3, 0.5, 0.7, 1.0, 1.4, 2.0)
 JOBS = 3  # on two cores, so that none idles during the last of an odd number of runs
 Keys = dict[str, Any]  # of a training configuration
+Trial = tuple[Keys, float]  # the tuned keys, and the held-out loss
 
 
 class Arm(NamedTuple):
@@ -41,8 +42,10 @@ class Arm(NamedTuple):
     probes: tuple[Keys, ...] = ()  # distant settings, each tried once on top of the best so far
     has_adaptive_step: bool = False  # whether the search begins with the default outer step
     trials: int = TRIALS
+    special_case: "Arm | None" = None  # local SGD, for a DiLoCo
 
 
+LOW_MOMENTUM = dict(outer_momentum=0.3, outer_lr=0.7)  # in the long run, as long a step as local SGD's
 HIGH_MOMENTA = (dict(outer_momentum=0.8, outer_lr=0.7), dict(outer_momentum=0.9, outer_lr=0.5))
 
 
@@ -52,14 +55,15 @@ def averaging(name: str, machines: int, every: int, two_bits_every: int) -> list
     streaming, local = diloco | dict(fragments=min(4, every)), diloco | dict(outer_lr=1.0, outer_momentum=0.0)
     first = dict(lr=8e-3, outer_momentum=0.6, outer_lr=1.0 if every > 3 else 0.7)
     two_bits = dict(wire="int2", sync_every=two_bits_every)
-    streamed_two_bits = two_bits | dict(fragments=min(4, two_bits_every))
-    return [
-        Arm(f"{name}_diloco", machines, diloco, first, (two_bits, *HIGH_MOMENTA)),
-        Arm(
-            f"{name}_streaming_diloco", machines, streaming, first | dict(overlap=1), (streamed_two_bits, *HIGH_MOMENTA)
-        ),
-        Arm(f"{name}_local_sgd", machines, local, dict(lr=16e-3), (two_bits,)),
-    ]
+    local_sgd = Arm(f"{name}_local_sgd", machines, local, dict(lr=16e-3), (two_bits,))
+    whole = Arm(f"{name}_diloco", machines, diloco, first, (two_bits, *HIGH_MOMENTA), special_case=local_sgd)
+    streamed = whole._replace(
+        name=f"{name}_streaming_diloco",
+        keys=streaming,
+        first=first | dict(overlap=1),
+        probes=(two_bits | dict(fragments=min(4, two_bits_every)), *HIGH_MOMENTA),
+    )
+    return [whole, streamed, local_sgd]
 
 
 def references(name: str, machines: int, lr: float) -> list[Arm]:
@@ -107,12 +111,26 @@ def neighbors(point: Keys, key: str) -> list[Keys]:
     return [point | {key: values[k]} for k in (at - 1, at + 1) if 0 <= k < len(values)]
 
 
-def candidates(arm: Arm, tried: list[tuple[Keys, float]]) -> Iterator[Keys]:
+def best_of(tried: list[Trial]) -> Trial:
+    return min(tried, key=lambda trial: trial[1])
+
+
+def restart(arm: Arm, tried: list[Trial], of_local_sgd: list[Trial]) -> Iterator[Keys]:
+    """A setting of a DiLoCo next to local SGD's best, if that is better than all of its own."""
+    (best, loss), (local, local_loss) = best_of(tried), best_of(of_local_sgd)
+    if local_loss < loss:
+        variant = {key: value for key, value in best.items() if key == "overlap"}
+        yield variant | local | (arm.probes[0] if "wire" in local else {}) | LOW_MOMENTUM
+
+
+def candidates(arm: Arm, tried: list[Trial], of_special_case: list[Trial]) -> Iterator[Keys]:
     """Settings in the order of the search, given the earlier ones with their losses."""
     yield from [dict(lr=arm.first["lr"])] * arm.has_adaptive_step
     yield arm.first
     yield from [arm.first | dict(overlap=0)] * ("overlap" in arm.first)
-    best = min(tried, key=lambda trial: trial[1])[0]
+    if of_special_case and len(tried) == BEFORE_RESTART:
+        yield from restart(arm, tried, of_special_case[:BEFORE_RESTART])
+    best = best_of(tried)[0]
     yield from [best | probe for k, probe in enumerate(arm.probes, BEFORE_PROBES) if k == len(tried)]
     tuned = [key for key in ("lr", "outer_momentum", "outer_lr") if key in best]
     for key in sorted(tuned, key=lambda key: len({point.get(key) for point, _ in tried})):
@@ -141,17 +159,28 @@ def run_of(keys: Keys, known: dict[str, Run]) -> Run | None:
     return known.get(experiment_of(load_config(DATA, TRAIN, overrides), 1))
 
 
-def cells_of(arm: Arm, known: dict[str, Run]) -> tuple[list[Keys], list[Keys]]:
-    """The tuning runs up to the first that is missing, and once none is, the runs that are compared."""
-    tried: list[tuple[Keys, float]] = []
+def search(arm: Arm, known: dict[str, Run]) -> tuple[list[Trial], list[Keys]]:
+    """The finished trials, and the tuning runs up to the first that is missing."""
+    of_special_case = search(arm.special_case, known)[0] if arm.special_case else []
+    must_wait = arm.special_case and len(of_special_case) < BEFORE_RESTART
+    tried: list[Trial] = []
     cells = []
-    while len(tried) < arm.trials:
-        point = next(point for point in candidates(arm, tried) if point not in [done for done, _ in tried])
+    while len(tried) < (BEFORE_RESTART if must_wait else arm.trials):
+        done = [point for point, _ in tried]
+        point = next(point for point in candidates(arm, tried, of_special_case) if point not in done)
         cells.append(cell(arm, point))
         if not (run := run_of(cells[-1], known)):
-            return cells, []
+            break
         tried.append((point, run.record["final"]["val_loss"]))
-    best, lengths = min(tried, key=lambda trial: trial[1])[0], ONE_MACHINE_EPOCHS if arm.machines == 1 else [EPOCHS]
+    return tried, cells
+
+
+def cells_of(arm: Arm, known: dict[str, Run]) -> tuple[list[Keys], list[Keys]]:
+    """The tuning runs up to the first that is missing, and once none is, the runs that are compared."""
+    tried, cells = search(arm, known)
+    if len(tried) < arm.trials:
+        return cells, []
+    best, lengths = best_of(tried)[0], ONE_MACHINE_EPOCHS if arm.machines == 1 else [EPOCHS]
     return cells, [cell(arm, best, epochs, seed) for epochs in lengths for seed in SEEDS]
 
 
