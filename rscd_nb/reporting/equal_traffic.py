@@ -209,9 +209,9 @@ def edges(
 ) -> list[str]:  # keys of `TUNED`
     "The searched keys whose best value is at the edge. A momentum of zero has nothing below it."
     best, found = trials.iloc[trials["loss"].argmin()], []
+    is_equal = (trials[_VARIED] == best[_VARIED]) | (trials[_VARIED].isna() & best[_VARIED].isna())
     for key in (key for key in TUNED if trials[key].nunique() > 1):
-        others = [other for other in _VARIED if other != key]
-        values = trials.loc[(trials[others] == best[others]).all(axis=1), key]
+        values = trials.loc[is_equal.drop(columns=key).all(axis=1), key]
         if best[key] == values.max() or best[key] == values.min() > 0:
             found.append(key)
     return found
@@ -224,14 +224,14 @@ def best_settings_table(
     rows = []
     for _, tried in trials.groupby(["machines", "setting", "method"]):
         best = tried.iloc[tried["loss"].argmin()]
-        has_outer_step = tried["outer_momentum"].nunique() > 1
+        outer_step = "adaptive" if pd.isna(best["outer_lr"]) else f"{best['outer_lr']:g}, {best['outer_momentum']:g}"
         rows.append(
             {
                 "setting": best["setting"] or counted(int(best["machines"]), "machine"),
                 "method": best["method"],
                 "messages": f"{best['wire']}, interval {best['sync_every']}" if best["sync_every"] > 1 else "",
                 "learning rate": f"{best['lr']:g}",
-                "outer rate, momentum": f"{best['outer_lr']:g}, {best['outer_momentum']:g}" if has_outer_step else "",
+                "outer rate, momentum": outer_step if tried["outer_momentum"].nunique() > 1 else "",
                 "held-out loss": f"{best['loss']:.3f}",
                 "at the edge": ", ".join(TUNED[key] for key in edges(tried)),
             }
