@@ -36,6 +36,7 @@ class Case(NamedTuple):
 
 
 INT4_STREAM = dict(overlap=2, compression="int4")
+SCATTERED = dict(method="diloco", exchange="reduce-scatter")
 CASES = [
     Case("953d02e", "worker", 2, "small"),
     Case("2c6443c", "worker", 2, "small"),
@@ -56,6 +57,7 @@ CASES = [
     Case("5b11cf54", "auto", 4, "conv", dict(sync_every="auto"), tolerance=0.05),  # timing sets the schedule
     Case("ed2d1d2b", "sparse", 4, "conv", dict(sync_every=3, overlap=2, compression="sparse")),
     Case("ed2d1d2b", "sparse_sgd", 3, "conv", dict(sync_every=3, overlap=1, compression="sparse"), "SGD"),
+    Case("532a79da", "scattered", 3, "conv", SCATTERED | dict(sync_every=4, fragments=2, compression="int4")),
 ]
 MAX_CONSENSUS_DISTANCE = 0.2
 STEPS_AFTER = 10  # from the checkpoint to the weights that are stored as "end"
