@@ -1,6 +1,6 @@
 """Tune and train the methods of equal_traffic.md, three runs at a time.
 
-    python config/study/equal_traffic.py CIFAR10   (about twenty hours on two cores; the same command resumes)
+    python config/study/equal_traffic.py CIFAR10   (about twelve hours on two cores; the same command resumes)
 
 CIFAR10 is the folder of config/data/cifar10.toml, with train/ and test/, or train.zip and test.zip. Runs in runs/ and
 in reports/records count as done. The sweeps of all runs so far are written to runs/equal_traffic."""

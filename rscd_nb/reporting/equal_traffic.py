@@ -170,7 +170,7 @@ def draw_traffic(
     "Test accuracy against training time: a panel per setting, with a point per method and one machine as a curve."
     budgets, alone = _budgets(scores), _one_machine(scores)
     means = [top1_in(scores, budget).mean() for budget in budgets]
-    low, high = min(map(min, means)) - 1.5, max(*map(max, means), alone.max()) + 1.5
+    low, high = min(map(min, means)) - 1.5, max(*map(max, means), alone.max()) + 2
     size = (3.6 * len(budgets) + 0.5, 4)
     fig, axes = plt.subplots(1, len(budgets), figsize=size, sharey=True, squeeze=False, layout="constrained")
     for ax, budget, top1 in zip(axes[0], budgets, means):
