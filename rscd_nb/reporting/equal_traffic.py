@@ -165,7 +165,7 @@ def _draw_methods(ax: Axes, top1: pd.Series, steps: int, gap: float) -> None:
 
 
 def draw_traffic(
-    scores: pd.DataFrame,  # by `traffic_scores`; a panel is left out if its setting's rows are
+    scores: pd.DataFrame,  # by `traffic_scores`; drop a setting's rows to omit its panel
 ) -> Figure:
     "Test accuracy against training time: a panel per setting, with a point per method and one machine as a curve."
     budgets, alone = _budgets(scores), _one_machine(scores)
