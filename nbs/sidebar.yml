@@ -128,6 +128,7 @@ website:
           - distributed/replica/bucket.ipynb
           - distributed/replica/saved_state.ipynb
           - distributed/replica/schedule.ipynb
+          - distributed/replica/selection.ipynb
           - distributed/replica/learning_rates.ipynb
           - distributed/replica/noise.ipynb
           - distributed/replica/sampling.ipynb
@@ -140,8 +141,10 @@ website:
           - distributed/streaming/streaming_gossip.ipynb
           - distributed/streaming/stream.ipynb
           - distributed/streaming/stream_schedule.ipynb
+          - distributed/streaming/intervals.ipynb
           - distributed/streaming/stream_exchange.ipynb
           - distributed/streaming/stream_step.ipynb
+          - distributed/streaming/smoothed_step.ipynb
           - distributed/streaming/adaptive_step.ipynb
           - distributed/streaming/fragment_format.ipynb
           - distributed/streaming/sparse_rule.ipynb

@@ -26,7 +26,7 @@ from pydantic import BaseModel, ConfigDict, Field, PrivateAttr, ValidationError,
 import rscd_nb.custom.chapters  # from here on, it notes which version of each chapter is imported
 from .core import UserError, as_file, expand, is_own, nearest, write_atomic
 from .base.files import locate, project_folder
-from .base.methods import BASELINE_DEFAULTS, METHODS, OTHER_NAMES, PUBLISHED_OUTER_STEP, default_outer_step, suited_outer_step
+from .base.methods import BASELINE_DEFAULTS, METHODS, OTHER_NAMES, PUBLISHED_OUTER_STEP, suited_outer_step
 from .base.storage import retry
 
 # %% ../nbs/01_config.ipynb #d44c9758
@@ -282,13 +282,19 @@ class TrainConfig(_Half):
         if values.get("wire") == "sparse":
             return dict.fromkeys(outer) | values
         if values.get("strategy") == "gossip" and values.get("overlap") not in (None, 0, "0") and isinstance(every, int):
-            return dict(zip(outer, (suited_outer_step if values.keys() & outer else default_outer_step)(every))) | values
+            return dict(zip(outer, suited_outer_step(every) if values.keys() & outer else (None, None))) | values
         return values
 
     @property
     def streams(self) -> bool:
         "Whether one fragment of the model is sent in every step."
         return self.sync_every == "auto" or (self.strategy == "gossip" and (self.overlap > 0 or self.wire == "sparse"))
+
+    @property
+    def _may_take_plain_mean(self) -> bool:
+        "Whether a stream on a fixed schedule has no outer step, at least between two replicas."
+        is_suited = self.outer_lr is None and self.wire != "sparse"
+        return (suited_outer_step(self.sync_every) if is_suited else (self.outer_lr, self.outer_momentum)) == (1, 0)
 
     @property
     def method_defaults(self) -> dict[str, Any]:
@@ -300,7 +306,7 @@ class TrainConfig(_Half):
         if self.strategy == "diloco" and not self.streams:
             defaults |= dict.fromkeys(_OUTER_STEP)  # the engine chooses
         if self.strategy == "gossip" and self.topology not in _GENERAL_GRAPHS and not is_own(self.topology):
-            has_outer_step = self.streams and self.sync_every != "auto" and (self.outer_lr, self.outer_momentum) != (1, 0)
+            has_outer_step = self.streams and self.sync_every != "auto" and not self._may_take_plain_mean
             uses_norm = self.optimizer in ("adam", "adamw") or (self.optimizer == "sgd" and self.clip_norm is not None)
             defaults["correct_noise"] = uses_norm and self.second_moment == "local" and not has_outer_step
         return defaults
@@ -435,6 +441,8 @@ class Config(_Frozen):
     def with_former_defaults(self) -> "Config":
         "The configuration that the same settings gave in version 0.9.0."
         unset = {key: value for key, value in _FORMER_DEFAULTS.items() if key not in self.train.model_fields_set}
+        if self.train.streams and self.train.outer_lr is None and self.train._may_take_plain_mean:
+            unset |= dict(zip(_OUTER_STEP, (1.0, 0.0)))
         return self.model_copy(update={"train": self.train.model_copy(update=unset)})
 
     def with_earlier_defaults(self) -> "Config":

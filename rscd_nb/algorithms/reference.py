@@ -4,9 +4,10 @@
 
 # %% auto #0
 __all__ = ['Batch', 'refuse', 'gradients', 'clip', 'average', 'Update', 'Messages', 'RoundedAverage', 'allreduce', 'decent_dp',
-           'gossip', 'diloco']
+           'gossip', 'diloco', 'stream']
 
 # %% ../../nbs/algorithms/reference.ipynb #5e4032ce
+import math
 from collections.abc import Callable, Sequence
 from functools import reduce
 from typing import cast
@@ -20,7 +21,8 @@ from .gossip import wire_of
 from ..base.methods import suited_outer_step
 from ..config import SHARED, TrainConfig
 from ..distributed.comm.gradient_ranges import GradientRanges
-from ..distributed.compression import group_seed, in_memory_order, lay_out
+from ..distributed.compression import BLOCK, Wire, encode_change, group_seed, in_memory_order, lay_out
+from ..distributed.replica.selection import Selection
 from ..distributed.topology import Topology
 from ..models.optim import SharedAdam
 from ..models.resnet50 import make_optimizer, make_scheduler, no_decay
@@ -362,3 +364,48 @@ def diloco(
                 pending[k] = changes[0][0], outer_lr, beta
                 if not cfg.overlap:
                     outer(k)
+
+# %% ../../nbs/algorithms/reference.ipynb #e5b89c7d
+def stream(
+    x: Tensor,  # (replicas, blocks, BLOCK), equal rows; trained in place
+    update: Callable[[int, Tensor], Tensor],  # from the step and the weights, what the optimizers add
+    rates: Sequence[float],  # the learning rate of each step
+    leaving: Callable[[int], tuple[Selection, int]],  # from the step, its blocks and its round
+    topology: Topology,
+    wire: Wire,
+    sync_every: int,
+    overlap: int,  # at least 1
+) -> None:
+    "Train up to 64 replicas as a stream with intervals by size would. The last `overlap` messages stay in flight."
+    anchor, momentum, error, alignment = x.clone(), 0 * x, 0 * x, torch.zeros(len(x), 1, 1)
+    references, in_flight = {groups: x.clone() for groups in topology.rounds}, {}
+    rare = min(1, math.log(sync_every, 9))
+
+    def ratio(t: int, interval: int) -> float:
+        "The sum of the rates in the last interval, over that in the one before."
+        n = min(interval, (t + 1) // 2)
+        before, now = sum(rates[t + 1 - 2 * n : t + 1 - n]), sum(rates[t + 1 - n : t + 1])
+        return now / before if before else 0.0
+
+    for t in range(len(rates)):
+        step = update(t, x)
+        if t in in_flight:
+            at, intervals, mean, sent = in_flight.pop(t)
+            beta = torch.tensor([[max(0.88, math.exp(-h / 70))] for h in intervals])
+            kept = beta.minimum(torch.tensor([[ratio(t, h)] for h in intervals]))
+            gain = min(1, t / 30 / max(9, sync_every)) * ((0.4 - alignment) / 0.1).clamp(0, 1)
+            cosine = torch.cosine_similarity(sent - anchor[:, at], momentum[:, at], dim=2, eps=1e-30)
+            alignment = 0.98 * alignment + 0.02 * cosine.mean(1).view(-1, 1, 1)
+            g = mean - anchor[:, at]
+            momentum[:, at] = kept * momentum[:, at] + (1 - beta) * g
+            anchor[:, at] += g + gain * (-0.3 * rare * g + (1.5 + 1.3 * rare) * momentum[:, at])
+            x[:, at] += anchor[:, at] - sent
+        x += step
+        selection, number = leaving(t)
+        at, reference = selection.blocks, references[topology.groups(number)]
+        d = x[:, at] - reference[:, at] + error[:, at]
+        encode_change(wire, (left_out := d.clone()).view(-1))
+        q = d - left_out
+        error[:, at] = left_out.abs().minimum(q.abs()).copysign(left_out) / 2  # never more than was sent
+        reference[:, at] += torch.einsum("ij,jbw->ibw", torch.tensor(topology.mixing_matrix(number)).float(), q)
+        in_flight[t + overlap] = at, selection.intervals, reference[:, at], x[:, at] - left_out + error[:, at]

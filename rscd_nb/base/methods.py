@@ -392,12 +392,6 @@ def suited_outer_step(sync_every: int) -> tuple[float, float]:
     "The outer learning rate and momentum for an interval."
     return (1.0, 0.0) if sync_every < 7 else (0.7, 0.6) if sync_every < 10 else (0.6, 0.8)
 
-
-def default_outer_step(sync_every: int) -> tuple[float | None, float | None]:
-    "The same if neither is given. None stands for the adaptive step."
-    suited = suited_outer_step(sync_every)
-    return (None, None) if suited[1] else suited
-
 # %% ../../nbs/base/methods.ipynb #cc28d1c8
 def keeps_loss_weights(rule: dict) -> bool:
     "Whether weights on the workers' losses reach the model."

@@ -102,6 +102,13 @@ def _bucket_1(bucket: State) -> State:
         bucket["stream"] = _stream_1(bucket["stream"], len(bucket["memory"]["error"]))
     return bucket
 
+# %% ../../nbs/base/migrations.ipynb #69c466b2
+def _bucket_2(bucket: State) -> State:
+    if not (stream := bucket["stream"]):
+        return bucket
+    in_flight = [[*fragment[:6], None] for fragment in stream["in_flight"]]
+    return bucket | {"stream": stream | {"in_flight": in_flight, "steps": None}}
+
 # %% ../../nbs/base/migrations.ipynb #1a622190
 def _error_feedback_1(state: State) -> State:
     state = _with_defaults(state, feedback={"shards": {}, "scale": None}, ranges={})
@@ -142,7 +149,11 @@ def _gossip_state_1(state: State) -> State:
     return state | {"buckets": buckets, "gradients": _gradients_1(state["gradients"]), "loop": _loop_1(state["loop"])}
 
 
-GOSSIP_FORMAT = StoredFormat([_gossip_state_1])
+def _gossip_state_2(state: State) -> State:
+    return state | {"buckets": [list(map(_bucket_2, of_optimizer)) for of_optimizer in state["buckets"]]}
+
+
+GOSSIP_FORMAT = StoredFormat([_gossip_state_1, _gossip_state_2])
 
 # %% ../../nbs/base/migrations.ipynb #f6df9153
 def _random_state_1(state: State | list) -> State:
@@ -196,7 +207,15 @@ def _checkpoint_1(state: State) -> State:
     return state | {"rng": _random_state_1(state["rng"]), "progress": _progress_1(state["progress"])}
 
 
-CHECKPOINT_FORMAT = StoredFormat([_checkpoint_1])
+def _checkpoint_2(state: State) -> State:
+    if state.keys() >= {"buckets", "bytes_sent"}:
+        state = state | {"buckets": list(map(_bucket_2, state["buckets"]))}
+    if state.keys() >= {"draws", "workers"}:
+        state = state | {"workers": list(map(_checkpoint_2, state["workers"]))}
+    return state
+
+
+CHECKPOINT_FORMAT = StoredFormat([_checkpoint_1, _checkpoint_2])
 
 # %% ../../nbs/base/migrations.ipynb #7d509cbb
 def _model_1(state: State) -> State:

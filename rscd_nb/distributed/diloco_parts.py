@@ -136,7 +136,7 @@ class AllChanges(ExchangePart):
         self._fit_memory(bucket)
         for at, (mine, *terms) in in_chunks(bucket.wire, bucket.flat, self._mine_and_terms(bucket, messages)):
             change = self._mean_change(bucket.wire, bucket.flat[at], terms)
-            with bucket.without_outer_step(at, partial(self._plain_move, bucket.wire, mine, change)):
+            with bucket.without_outer_step([at], partial(self._plain_move, bucket.wire, mine, change)):
                 yield ChangeMean(bucket, at, self.engine.schedule.settings(bucket), change)
         bucket.write_weights()
 

@@ -150,19 +150,81 @@ def adder(block: int, bits: int, middle: float) -> Callable:  # takes a sum, cod
 
 # %% ../../nbs/distributed/kernels.ipynb #8b7f242e
 @cached_njit(nogil=True)
-def change_to_send(weights: np.ndarray, reference: np.ndarray, error: np.ndarray) -> np.ndarray:
-    "What `Format.encode` compresses, on flat arrays."
-    return weights - reference + error
+def change_to_send(
+    weights: np.ndarray,  # (blocks, block) float32, as are the next two
+    reference: np.ndarray,
+    error: np.ndarray,
+    blocks: np.ndarray,  # the indices of those that are sent
+) -> np.ndarray:  # (len(blocks), block)
+    "What `Format.encode` compresses."
+    require(weights.shape == reference.shape == error.shape and blocks.max() < len(weights))
+    change = np.empty((len(blocks), weights.shape[1]), f32)
+    for k, b in enumerate(blocks):
+        out, own, ref, fed_back = change[k], weights[b], reference[b], error[b]
+        for j in range(len(out)):
+            out[j] = own[j] - ref[j] + fed_back[j]
+    return change
 
 
 @cached_njit(nogil=True)
-def feed_back(weights: np.ndarray, change: np.ndarray, decoded: np.ndarray, error: np.ndarray) -> None:
-    "The error feedback of `Format.encode`, on flat arrays. `change` becomes the weights as they were sent."
-    require(len(weights) == len(change) == len(decoded) == len(error))
-    for i in range(len(weights)):
-        left_out = change[i] - decoded[i]
-        error[i] = np.copysign(min(abs(change[i] - left_out), abs(left_out)), left_out)
-        change[i] = error[i] - left_out + weights[i]
+def feed_back(
+    weights: np.ndarray,  # these three as for `change_to_send`
+    error: np.ndarray,
+    blocks: np.ndarray,
+    change: np.ndarray,  # its result, which becomes the weights as they were sent
+    decoded: np.ndarray,
+    share: np.float32,  # of the rounding error that is fed back
+) -> None:
+    "The error feedback of `Format.encode`."
+    require(change.shape == decoded.shape == (len(blocks), weights.shape[1]))
+    for k, b in enumerate(blocks):
+        out, message, own, fed_back = change[k], decoded[k], weights[b], error[b]
+        for j in range(len(out)):
+            left_out = out[j] - message[j]
+            fed_back[j] = share * np.copysign(min(abs(out[j] - left_out), abs(left_out)), left_out)
+            out[j] = fed_back[j] - left_out + own[j]
+
+# %% ../../nbs/distributed/kernels.ipynb #1a56c6de
+@cached_njit(fastmath={"reassoc", "nsz"})
+def _cosine(anchor: np.ndarray, sent: np.ndarray, momentum: np.ndarray) -> float:
+    "Return the cosine between `anchor - sent` and the momentum of a block, or 0 if either is zero."
+    product, first, second = f32(0), f32(0), f32(0)
+    for j in range(len(anchor)):
+        change = anchor[j] - sent[j]
+        product, first, second = product + change * momentum[j], first + change**2, second + momentum[j] ** 2
+    norms = np.sqrt(np.float64(first) * second)
+    return product / norms if 0 < norms < np.inf else 0.0
+
+
+@cached_njit(nogil=True)
+def smoothed_step_kernel(
+    weights: np.ndarray,  # (all blocks, block) float32, as are the next three
+    reference: np.ndarray,
+    anchor: np.ndarray,
+    momentum: np.ndarray,
+    blocks: np.ndarray,
+    sent: np.ndarray,  # (len(blocks), block), as is the next
+    change: np.ndarray,
+    kept: np.ndarray,  # (len(blocks),), as is the next
+    beta: np.ndarray,
+    of_change: np.float32,  # with the gain, as is the next
+    of_momentum: np.float32,
+) -> float:
+    "Take the step in place, and return the mean cosine."
+    require(weights.shape == reference.shape == anchor.shape == momentum.shape and blocks.max() < len(weights))
+    require(sent.shape == change.shape == (len(blocks), weights.shape[1]) and len(kept) == len(beta) == len(blocks))
+    cosines = 0.0
+    for k, b in enumerate(blocks):
+        own, ref, a, m, old, mean = weights[b], reference[b], anchor[b], momentum[b], sent[k], change[k]
+        decay, rate = kept[k], f32(1) - beta[k]
+        cosines += _cosine(a, old, m)
+        for j in range(len(own)):
+            ref[j] += mean[j]
+            gradient = a[j] - ref[j]
+            m[j] = decay * m[j] + rate * gradient
+            a[j] -= (f32(1) + of_change) * gradient + of_momentum * m[j]
+            own[j] = own[j] - old[j] + a[j]
+    return cosines / len(blocks)
 
 # %% ../../nbs/distributed/kernels.ipynb #55d22efc
 _LANES = 8  # floats in a vector register

@@ -14,7 +14,7 @@ from rscd_nb.distributed.engine import MoveToMean, PeerWeights, Periodic
 from rscd_nb.distributed.replica.options import GossipOptions
 from rscd_nb.distributed.replica.step_parts import OuterStep, Parts
 from rscd_nb.distributed.streaming.stream_exchange import Fragments
-from rscd_nb.distributed.streaming.stream_schedule import Paced, Rolling
+from rscd_nb.distributed.streaming.stream_schedule import BySize, Paced
 from rscd_nb.distributed.streaming.stream_step import StreamStep
 
 # %% ../../nbs/distributed/parts.ipynb #2c72a237
@@ -25,7 +25,7 @@ def choose_parts(
     "Return the parts of the method that the options select."
     if options.streams:
         options.check_stream()
-        parts = Parts(Paced if options.is_auto else Rolling, Fragments, StreamStep)
+        parts = Parts(Paced if options.is_auto else BySize, Fragments, StreamStep)
     elif options.is_diloco:
         parts = Parts(Staggered, AllChanges, DiLoCoStep)
     else:

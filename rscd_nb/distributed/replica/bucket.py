@@ -351,18 +351,21 @@ class GossipBucket(FlatParameters):
                 are_in_flat = not self._copied
             self.edits.add(self._changes.take_changes(are_in_flat, self.steps if is_training else None), self.steps)
 
-    def without_outer_step(self, at: slice, move: Callable[[], Tensor]) -> AbstractContextManager:
-        "Whatever happens to `flat[at]` inside, its edited weights only get the increment that `move` returns."
-        return self._moving_edited(at, move) if self.edits.plain else nullcontext()
+    def without_outer_step(self, spans: Sequence[slice], move: Callable[[], Tensor]) -> AbstractContextManager:
+        "Whatever happens to these spans inside, their edited weights only get the increment that `move` returns."
+        return self._moving_edited(spans, move) if self.edits.plain else nullcontext()
 
     @contextmanager
-    def _moving_edited(self, at: slice, move: Callable[[], Tensor]) -> Generator[None]:
-        parts = [slice(max(span.start, at.start), min(span.stop, at.stop)) for span in self.spans(self.edits.plain)]
-        parts = [part for part in parts if part.start < part.stop]
-        moved = move().nan_to_num_(0, 0, 0).add_(self.flat[at]) if parts else self.flat
+    def _moving_edited(self, spans: Sequence[slice], move: Callable[[], Tensor]) -> Generator[None]:
+        edited, parts, offset = self.spans(self.edits.plain), [], 0
+        for at in spans:
+            overlaps = ((max(span.start, at.start), min(span.stop, at.stop)) for span in edited)
+            parts += [(start, stop, offset - at.start) for start, stop in overlaps if start < stop]
+            offset += at.stop - at.start
+        moved = move().nan_to_num_(0, 0, 0).add_(torch.cat([self.flat[at] for at in spans])) if parts else self.flat
         yield
-        for part in parts:
-            self.flat[part] = moved[part.start - at.start : part.stop - at.start]
+        for start, stop, shift in parts:
+            self.flat[start:stop] = moved[start + shift : stop + shift]
 
     def state_dict(self) -> dict:
         "Return the bucket's state, without the model's weights. Waits for exchanges in flight."

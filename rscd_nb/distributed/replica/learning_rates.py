@@ -10,12 +10,13 @@ import weakref
 from collections.abc import Callable, Sequence
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_map_only
 
-from rscd_nb.distributed.compression import lay_out
+from rscd_nb.distributed.compression import BLOCK, lay_out
 from rscd_nb.distributed.replica.schedule import Schedule
 
 # %% ../../../nbs/distributed/replica/learning_rates.ipynb #9819f845
@@ -32,6 +33,12 @@ def _rate_of(group: dict[str, Any]) -> Rate:
 
 def _sum(rates: list[Any]) -> Rate:
     return torch.stack(rates).sum() if all(isinstance(rate, Tensor) for rate in rates) else sum(rates)
+
+
+def _as_tensor(rates: list[Any]) -> Tensor:
+    if (on_device := next((rate for rate in rates if isinstance(rate, Tensor)), None)) is None:
+        return torch.tensor(rates, dtype=torch.float32, device="cpu")
+    return torch.stack([rate if isinstance(rate, Tensor) else on_device.new_full((), rate) for rate in rates])
 
 
 def _excess(rates: list[Rate], beta: float) -> Rate:
@@ -88,6 +95,18 @@ class LearningRates:
             if start < at.stop and at.start < stop:
                 excess[max(start - at.start, 0) : stop - at.start].mul_(factors[group])
         return excess
+
+    def ratios(self, blocks: np.ndarray, intervals: np.ndarray) -> Tensor:  # (blocks,)
+        "Return the ratio of the rates in each block's last two intervals. It is 0 if both are zero."
+        if not (longest := len(self._history) // 2):
+            return torch.ones(len(blocks), device="cpu")
+        groups = sorted(self._history[-1])
+        rates = _as_tensor([step[k] for step in reversed(self._history) for k in groups])
+        sums = rates.view(-1, len(groups)).cumsum(0)
+        table = (sums[:longest] / (sums[1::2] - sums[:longest])).nan_to_num_(0)  # by interval and group
+        params = np.searchsorted(self._bounds, blocks * BLOCK, side="right") - 1
+        index = (np.minimum(intervals, longest) - 1) * len(groups) + np.searchsorted(groups, self._groups)[params]
+        return table.take(torch.from_numpy(index).to(table.device, non_blocking=True))
 
     def state_dict(self) -> dict[str, Any]:
         "The rates, and the group of each parameter."

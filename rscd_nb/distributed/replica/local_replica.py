@@ -244,8 +244,8 @@ class LocalReplica:
             self.algorithm.mix(bucket)  # with the old shares, because other ranks may have mixed it already
             self._apply_shares(bucket)
         bucket.steps += 1
-        if bucket.rates and (schedule := self.schedule.settings(bucket)).outer_momentum is None:
-            bucket.rates.record(schedule.sync_every)
+        if bucket.rates and self.schedule.settings(bucket).outer_momentum is None:
+            bucket.rates.record(self.schedule.longest_interval(bucket))
         if bucket in self.buckets[:1]:
             self.advisor.end_step(self.options.sync_every)
 

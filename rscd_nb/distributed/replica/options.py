@@ -18,7 +18,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from ...base.methods import OTHER_NAMES, PUBLISHED_OUTER_STEP, default_outer_step, suited_outer_step
+from ...base.methods import OTHER_NAMES, PUBLISHED_OUTER_STEP, suited_outer_step
 from ...core import UserError
 from ..comm.replicas import shared_parameters, trained_parameters
 from ..comm.transport import backend_for, check_unlike
@@ -132,8 +132,8 @@ class GossipOptions:
             if self.is_auto:
                 raise UserError(f"sync_every='auto' chooses {min(given)} itself; omit it, or give a number of steps.")
             check_count("sync_every", self.sync_every)
-            choose = suited_outer_step if given.keys() - {"overlap"} else default_outer_step
-            self.outer_lr, self.outer_momentum = choose(self.sync_every)
+            is_fixed = given.keys() - {"overlap"}
+            self.outer_lr, self.outer_momentum = suited_outer_step(self.sync_every) if is_fixed else (None, None)
             vars(self).update(given, streams=True)
 
     def check_stream(self) -> None:  # raises UserError

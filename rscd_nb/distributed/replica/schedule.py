@@ -35,8 +35,9 @@ class Schedule(NamedTuple):
 
     @property
     def has_outer_step(self) -> bool:
-        "False if replicas move to their plain mean."
-        return (self.outer_lr, self.outer_momentum) != (1, 0)
+        "False if replicas with one interval for all weights move to their plain mean."
+        is_suited = self.outer_lr is None and self.compression != "sparse"
+        return (suited_outer_step(self.sync_every) if is_suited else (self.outer_lr, self.outer_momentum)) != (1, 0)
 
     def with_fixed_step(self) -> "Schedule":
         "With the outer learning rate and momentum that suit the interval."

@@ -22,6 +22,7 @@ from rscd_nb.distributed.replica.bucket import GossipBucket, plan_buckets
 from rscd_nb.distributed.replica.options import GossipOptions
 from rscd_nb.distributed.replica.saved_state import SavedBucket
 from rscd_nb.distributed.replica.schedule import Schedule
+from rscd_nb.distributed.replica.selection import Selection
 from rscd_nb.distributed.replica.speed_advisor import SpeedAdvisor
 from rscd_nb.distributed.topology import Topology
 
@@ -36,6 +37,12 @@ class Departure(NamedTuple):
     cycle: int = 0  # earlier exchanges of these weights in a stream
     begins_cycle: bool = False  # whether they begin a stream's pass through the bucket
     is_probe: bool = False  # whether their transfer measures the bandwidth
+    selection: Selection | None = None  # with intervals by size, it replaces `span`
+
+    @property
+    def spans(self) -> list[slice]:
+        "The weights that leave. No span is empty."
+        return self.selection.spans if self.selection else [self.span] * (self.span.start < self.span.stop)
 
 # %% ../../../nbs/distributed/replica/step_parts.ipynb #6bfa5542
 class Mean(ABC):
@@ -116,6 +123,10 @@ class SchedulePart(Part, ABC):
         "Return the interval, overlap and compression under which the bucket is sent next."
         return self.engine.options.schedule
 
+    def longest_interval(self, bucket: GossipBucket) -> int:
+        "Return the most steps between two exchanges of a weight."
+        return self.settings(bucket).sync_every
+
     @property
     def history(self) -> list[dict[str, Any]]:
         "The choices of `sync_every='auto'` so far."
@@ -175,6 +186,7 @@ class OuterStep(Part, ABC):
     tensors: tuple[str, ...] = ()  # its state in `bucket.memory`: a value for each weight, zero at first
     keeps_mean = False  # whether mixing preserves the mean of all replicas; only without an anchor
     reads_sparse = False  # whether it can apply the fragments of the sparse stream
+    reads_selections = False  # whether it can apply those of a stream with intervals by size
 
     @abstractmethod
     def apply(self, bucket: GossipBucket, mean: Any) -> None:

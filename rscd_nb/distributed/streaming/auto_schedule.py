@@ -11,7 +11,6 @@ from dataclasses import asdict, dataclass, replace
 from functools import cache
 from typing import Any, NamedTuple
 
-from rscd_nb.base.methods import default_outer_step
 from rscd_nb.distributed.replica.schedule import STREAM_BITS, Schedule
 
 # %% ../../../nbs/distributed/streaming/auto_schedule.ipynb #e9c0666f
@@ -36,8 +35,7 @@ class Conditions:
 
 
 def _with_default_step(interval: int, overlap: int, compression: str) -> Schedule:
-    outer_lr, outer_momentum = (None, None) if compression == "sparse" else default_outer_step(interval)
-    return Schedule(interval, overlap, compression, outer_lr, outer_momentum)
+    return Schedule(interval, overlap, compression, None, None)
 
 
 def choose_schedule(conditions: Conditions, weights: int, compression: str) -> Schedule:
@@ -59,14 +57,14 @@ def choose_schedule(conditions: Conditions, weights: int, compression: str) -> S
 def for_replicas(schedule: Schedule, replicas: int) -> Schedule:
     "The schedule that makes the best use of another's bytes."
     if replicas == 2 and schedule.compression == "int2" and 5 <= schedule.sync_every <= 12:
-        return Schedule(2 * schedule.sync_every, schedule.overlap, "int4", *default_outer_step(2 * schedule.sync_every))
+        return _with_default_step(2 * schedule.sync_every, schedule.overlap, "int4")
     return schedule
 
 # %% ../../../nbs/distributed/streaming/auto_schedule.ipynb #4650b25c
 def with_outer_step(schedule: Schedule) -> Schedule:
     "The schedule itself if it has an outer step, or else a longer one that has."
     compression = "int4" if schedule.compression == "int2" else schedule.compression
-    return schedule if schedule.has_outer_step else Schedule(18, schedule.overlap, compression, *default_outer_step(18))
+    return schedule if schedule.has_outer_step else _with_default_step(18, schedule.overlap, compression)
 
 # %% ../../../nbs/distributed/streaming/auto_schedule.ipynb #c3d29ae6
 class Measurement(NamedTuple):

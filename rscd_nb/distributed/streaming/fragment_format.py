@@ -49,12 +49,14 @@ def _wire(compression: str) -> Any:  # a `Wire`
     return WIRES[compression]([], WireSettings(compression))
 
 
-def _encode_in_operations(wire: Wire, weights: Tensor, change: Tensor, error: Tensor) -> Tensor:
+def _encode_in_operations(wire: Wire, weights: Tensor, change: Tensor, error: Tensor, share: float = 1) -> Tensor:
     "Return the message of `change`, update `error`, and overwrite `change` by the weights that both stand for."
     error.copy_(change)
     message = encode_change(wire, left_out := change)
     error.sub_(left_out).abs_()
     torch.minimum(error, left_out.abs(), out=error).copysign_(left_out)
+    if share != 1:
+        error.mul_(share)
     left_out.neg_().add_(error).add_(weights)
     return message
 
@@ -123,13 +125,14 @@ class Format(NamedTuple):
         weights: Tensor,  # (n,) float32
         reference: Tensor,  # the group's reference
         error: Tensor,  # error feedback, updated in place
+        share: float = 1,  # of the rounding error that is fed back; the weights keep the rest
     ) -> tuple[Tensor, Tensor]:  # the message, and the weights that it and the error stand for
         "Compress the difference between a fragment and its reference."
         if weights.is_cpu and self.has_kernels:
-            return self._encode_compiled(weights.numpy(), reference.numpy(), error.numpy())
+            return self.encode_compiled([weights, reference, error], np.arange(len(weights) // BLOCK), share)
         change = (weights - reference).add_(error)
         messages = [
-            _encode_in_operations(_wire(name), weights[at], change[at], error[at]) for at, name in self._spans()
+            _encode_in_operations(_wire(name), weights[at], change[at], error[at], share) for at, name in self._spans()
         ]
         return torch.cat(messages) if len(messages) > 1 else messages[0], change
 
@@ -144,15 +147,17 @@ class Format(NamedTuple):
         for (at, compression), run in zip(self._spans(), self.runs):
             yield _wire(compression), at, array[stop : (stop := stop + _bytes(*run))]
 
-    def _encode_compiled(self, weights: np.ndarray, reference: np.ndarray, error: np.ndarray) -> tuple[Tensor, Tensor]:
+    def encode_compiled(self, state: Sequence[Tensor], blocks: np.ndarray, share: float) -> tuple[Tensor, Tensor]:
+        "`encode` these blocks of flat weights, reference and error on the CPU, if the format `has_kernels`."
         from rscd_nb.distributed.kernels import change_to_send, feed_back
 
-        change, decoded = change_to_send(weights, reference, error), np.zeros(len(weights), np.float32)
+        weights, reference, error = (flat.numpy().reshape(-1, BLOCK) for flat in state)
+        change, decoded = change_to_send(weights, reference, error, blocks), np.zeros((len(blocks), BLOCK), np.float32)
         message = torch.empty(self.bytes, dtype=torch.uint8, device="cpu")
         for wire, at, section in self._sections(message):
-            wire.encode_array(change[at], decoded[at], section)
-        feed_back(weights, change, decoded, error)
-        return message, torch.from_numpy(change)
+            wire.encode_array(change.ravel()[at], decoded.ravel()[at], section)
+        feed_back(weights, error, blocks, change, decoded, np.float32(share))
+        return message, torch.from_numpy(change.ravel())
 
     def decode(self, messages: Sequence[Tensor], size: int) -> np.ndarray:  # (messages, size)
         "Decode messages on the CPU, if the format `has_kernels`."

@@ -96,7 +96,7 @@ class Pacer:
         self.label = ""  # tells a model's later streams from its first in the log
         self.history: list[dict[str, Any]] = []  # each schedule, with its first step and its conditions
         self.report: Pending | None = None  # the replicas' times, in flight
-        self._read_in = self._probed_in = 0  # steps
+        self._read_in = self.probed_in = 0  # steps
         self._advisor, self._needs_outer_step, self._has_warned = advisor, needs_outer_step, False
         self.is_blocked = False  # whether the script's collectives took a noticeable time in the latest window
         self._collectives, self._blocked_windows = CollectiveTimer(workers.device), 0
@@ -132,12 +132,10 @@ class Pacer:
             self._workers.machine.pass_on(report)
         return self._exchange.enqueue(report, tuple(range(self._workers.models)))
 
-    def should_probe(self, step: int) -> bool:
-        "Whether the fragments of this step are to be a probe."
-        is_due = step - self._probed_in >= (_WINDOW if self.controller.has_waited else _PROBE_EVERY)
-        if is_due := is_due and step > self._begins_in and not self.is_blocked:
-            self._probed_in = step
-        return is_due
+    def is_probe_due(self, step: int) -> bool:
+        "Whether the fragments of this step are to be a probe. The schedule sets `probed_in` if they are."
+        is_due = step - self.probed_in >= (_WINDOW if self.controller.has_waited else _PROBE_EVERY)
+        return is_due and step > self._begins_in and not self.is_blocked
 
     def end_step(self, step: int, load: Callable[[str], int], backlog: int = 0) -> None:
         "Count a step; read the replicas' times, or send this one's behind `backlog` fragments, if that is due."
@@ -194,7 +192,7 @@ class Pacer:
     def load_state_dict(self, state: dict[str, Any], step: int) -> None:
         "Resume with a saved schedule, and measure from this step on."
         self.controller, self.history = Controller.from_state(state["controller"]), list(state["history"])
-        self.report, self._probed_in = None, 0
+        self.report, self.probed_in = None, 0
         self._begin_window(step + 1)
 
     def close(self) -> None:

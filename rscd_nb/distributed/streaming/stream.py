@@ -17,6 +17,7 @@ from rscd_nb.distributed.comm.transport import Pending
 from rscd_nb.distributed.compression import BLOCK
 from rscd_nb.distributed.replica.bucket import GossipBucket, saved_exchange
 from rscd_nb.distributed.replica.schedule import Schedule
+from rscd_nb.distributed.replica.selection import Portion, Rows, Selection
 from rscd_nb.distributed.replica.step_parts import Mean
 from rscd_nb.distributed.streaming.fragment_format import Format
 from rscd_nb.distributed.streaming.held_exchange import HeldExchange
@@ -54,18 +55,25 @@ class Fragment(NamedTuple):
     due: int  # the step in which they are mixed
     schedule: Schedule  # under which they left
     format: Format  # decodes their messages
+    selection: Selection | None = None  # with intervals by size, it replaces `span`
+
+    @property
+    def spans(self) -> list[slice]:
+        "The weights, in the order of the message."
+        return self.selection.spans if self.selection else [self.span]
 
     def state(self) -> list[Any]:
         "Plain values and tensors, once the exchange has been waited for."
-        exchange = saved_exchange(self.pending)
-        return [self.span.start, self.sent, exchange, self.due, list(self.schedule), self.format.runs]
+        exchange, portions = saved_exchange(self.pending), self.selection and list(map(list, self.selection.portions))
+        return [self.span.start, self.sent, exchange, self.due, list(self.schedule), self.format.runs, portions]
 
     @classmethod
     def from_state(cls, state: list[Any], device: torch.device) -> "Fragment":
         "The fragment of a `state`."
-        start, sent, (group, messages), due, schedule, runs = state
+        start, sent, (group, messages), due, schedule, runs, portions = state
         pending = Pending(tuple(group), [message.to(device) for message in messages])
-        return cls(slice(start, start + len(sent)), sent.to(device), pending, due, Schedule(*schedule), Format(runs))
+        span, selection = slice(start, start + len(sent)), portions and Selection.of(Portion(*one) for one in portions)
+        return cls(span, sent.to(device), pending, due, Schedule(*schedule), Format(runs), selection)
 
 
 def encode_fragment(
@@ -81,6 +89,22 @@ def encode_fragment(
         return form.encode(weights, *state)
     message, sent = form.encode(weights + excess, *state)
     return message, sent.sub_(excess)
+
+# %% ../../../nbs/distributed/streaming/stream.ipynb #2d1d7cc4
+_FED_BACK = 0.5
+
+
+def encode_selection(
+    bucket: GossipBucket, selection: Selection, group: tuple[int, ...]
+) -> tuple[Format, Tensor, Tensor]:
+    "Return the format and the message of some blocks, and their values as they were sent."
+    form, state = Format(selection.runs), (bucket.flat, bucket.wire_state[group][0], bucket.memory["error"])
+    if bucket.flat.is_cpu and form.has_kernels:
+        return form, *form.encode_compiled(state, selection.blocks, _FED_BACK)
+    weights, reference, error = map((rows := Rows(selection, bucket.flat.device)).take, state)
+    message, sent = form.encode(weights.view(-1), reference.view(-1), error.view(-1), _FED_BACK)
+    rows.put(bucket.memory["error"], error)
+    return form, message, sent
 
 # %% ../../../nbs/distributed/streaming/stream.ipynb #135fd7ad
 class FragmentMean(Mean):
@@ -105,8 +129,12 @@ class FragmentMean(Mean):
     @property
     def gradient(self) -> Tensor:
         if self._gradient is None:
-            self._gradient = self.gradient_of(self._sum(self.shares))
+            self._gradient = self.gradient_of(self.change())
         return self._gradient
+
+    def change(self) -> Tensor:
+        "Return the mean of the messages."
+        return self._sum(self.shares)
 
     def gradient_of(self, change: Tensor) -> Tensor:
         "Turn the mean of the messages into the gradient, in place. A separate reference moves to the mean."
@@ -168,12 +196,19 @@ class Stream:
     mean: SavedMean | None = None  # of the latest evaluation
     is_sparse: bool = False  # whether the bucket has the sparse stream's state
     has_drift: bool = False  # whether the workers of this machine compute different updates
+    steps: int | None = None  # since it began; None: it has one interval for all weights
+    layers: tuple[int, ...] = ()  # their first blocks, and the bucket's end
 
     def format(self, compression: str) -> Format:
         "The format of the whole bucket under a schedule with this compression."
         if compression == "sparse":
             return Format.uniform(self.least.boundary(1, 1), compression)
         return self.least.at_least(compression)
+
+    def is_by_size(self, bucket: GossipBucket, schedule: Schedule) -> bool:
+        "Whether the fragments of this schedule have intervals by size. A resumed stream has them if it began so."
+        has_default_step = schedule.outer_lr is None and schedule.compression != "sparse"
+        return has_default_step and self.steps is not None and bucket.rates is not None
 
     def is_leaving_sparse(self, schedule: Schedule) -> bool:
         "Whether the bucket has the sparse stream's state, and this schedule sends dense fragments."
@@ -204,11 +239,12 @@ class Stream:
             "least": self.least.runs,
             "is_sparse": self.is_sparse,
             "has_drift": self.has_drift,
+            "steps": self.steps,
         }
 
     def load_state_dict(self, state: dict[str, Any], step: int, device: torch.device) -> None:
         "Resume after a step."
-        self.is_sparse, self.has_drift = state["is_sparse"], state["has_drift"]
+        self.is_sparse, self.has_drift, self.steps = state["is_sparse"], state["has_drift"], state["steps"]
         if self.pacer and state["pacer"]:
             self.pacer.load_state_dict(state["pacer"], step)
         self.position, self.sent_ahead, self.mean = Position(*state["position"]), state["sent_ahead"], None

@@ -23,6 +23,7 @@ from rscd_nb.distributed.comm.transport import Pending
 from rscd_nb.distributed.compression import BLOCK
 from rscd_nb.distributed.replica.bucket import GossipBucket
 from rscd_nb.distributed.replica.saved_state import SavedBucket, saved_with
+from rscd_nb.distributed.replica.selection import Rows, have_overlap
 from rscd_nb.distributed.replica.step_parts import Departure, ExchangePart
 from rscd_nb.distributed.streaming.fragment_format import Format, load_kernels
 from rscd_nb.distributed.streaming.held_exchange import HeldExchange
@@ -32,6 +33,7 @@ from rscd_nb.distributed.streaming.stream import (
     Fragment,
     FragmentMean,
     encode_fragment,
+    encode_selection,
     encode_sparse_fragment,
     pacers_of,
     stream_of,
@@ -57,9 +59,9 @@ class Fragments(ExchangePart):
         if any(departure.begins_cycle for departure in leaving):
             self._renew_machine(bucket)
             bucket.rounds += 1
-        leaving = [one for one in leaving if one.span.start < one.span.stop and len(self._group(bucket, one)) > 1]
+        leaving = [one for one in leaving if one.spans and len(self._group(bucket, one)) > 1]
         for departure in leaving:
-            self._prepare_weights(bucket, departure.span)
+            self._prepare_weights(bucket, departure)
         encoded = [self.encode(bucket, departure) for departure in leaving]  # all first, so that a probe has no gap
         return sum(self._send(bucket, departure, *each) for departure, each in zip(leaving, encoded))
 
@@ -69,18 +71,25 @@ class Fragments(ExchangePart):
             return tuple(range(self.engine.workers.models))
         return self.engine.topology.peers(self.engine.workers.model_rank, departure.round)
 
-    def _prepare_weights(self, bucket: GossipBucket, at: slice) -> None:
+    def _prepare_weights(self, bucket: GossipBucket, departure: Departure) -> None:
         "Mix what is in flight of these weights under an earlier schedule, and make them equal within a machine."
         stream, machine = stream_of(bucket), self.engine.workers.machine
-        while any(at.start < old.span.stop and old.span.start < at.stop for old in stream.in_flight):
+        while have_overlap(chain(departure.spans, *(old.spans for old in stream.in_flight))):
             self.engine.mix_oldest(bucket)
             bucket.read_weights()
         if stream.has_drift and machine:  # compression would amplify a difference in the last bit
-            machine.pass_on(bucket.flat[at])
+            if departure.selection:
+                rows = Rows(departure.selection, bucket.flat.device)
+                machine.pass_on(weights := rows.take(bucket.flat))
+                rows.put(bucket.flat, weights)
+            else:
+                machine.pass_on(bucket.flat[departure.span])
             bucket.write_weights()
 
     def encode(self, bucket: GossipBucket, departure: Departure) -> tuple[Format, Tensor, Tensor]:
         "Return a fragment's format, its message, and its weights as they were sent."
+        if departure.selection:
+            return encode_selection(bucket, departure.selection, self._group(bucket, departure))
         stream, at = stream_of(bucket), departure.span
         form = stream.format(departure.schedule.compression).of(at)
         if stream.is_sparse:
@@ -98,7 +107,9 @@ class Fragments(ExchangePart):
         else:
             pending = _start_timed(partial(transport.enqueue, message, group), stream.pacer, departure)
         settings = self.engine.outer_step.settings(bucket, departure)
-        stream.in_flight.append(Fragment(departure.span, sent, pending, departure.due, settings, form))
+        stream.in_flight.append(
+            Fragment(departure.span, sent, pending, departure.due, settings, form, departure.selection)
+        )
         bucket.pending = stream.oldest
         return message.nbytes * (len(group) - 1)
 
@@ -122,7 +133,7 @@ class Fragments(ExchangePart):
         has_copies, fragment = bucket.read_weights(), stream.in_flight.pop(0)
         group = fragment.pending.group
         mean = FragmentMean(bucket, fragment, self.shares(bucket, group), group.index(engine.workers.model_rank))
-        with bucket.without_outer_step(fragment.span, mean.plain_move):
+        with bucket.without_outer_step(fragment.spans, mean.plain_move):
             yield mean
         if has_copies:
             bucket.write_weights()
@@ -173,7 +184,7 @@ class Fragments(ExchangePart):
             return
         stream.has_drift |= any(differing([bucket.flat[:: len(bucket.flat) // _SAMPLE | 1]], machine.group))
         if stream.has_drift:
-            names = "anchor", "error", "agreement", *self.engine.outer_step.tensors
+            names = "anchor", "error", "agreement", "alignment", *self.engine.outer_step.tensors
             memory = [bucket.memory[name] for name in names if name in bucket.memory]
             references = [reference for (reference,) in bucket.wire_state.values()]
             for tensor in (bucket.flat, *references, *memory, *(fragment.sent for fragment in stream.in_flight)):
@@ -205,7 +216,7 @@ class Fragments(ExchangePart):
 def _start_timed(send: Callable[[], Pending], pacer: Pacer | None, departure: Departure) -> Pending:
     "Start a message, and have the pacer time some. A sample is enough, and timing costs a thread."
     pending = send()
-    if pacer and (departure.is_probe or departure.due % 3 == 0):
+    if pacer and (departure.is_probe or departure.due % 10 in (1, 4, 7)):  # every third step could always have one peer
         return pacer.link.watch(pending, departure.due, departure.is_probe)
     return pending
 
