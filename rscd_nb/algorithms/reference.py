@@ -21,7 +21,7 @@ from .gossip import wire_of
 from ..base.methods import suited_outer_step
 from ..config import SHARED, TrainConfig
 from ..distributed.comm.gradient_ranges import GradientRanges
-from ..distributed.compression import BLOCK, Wire, encode_change, group_seed, in_memory_order, lay_out
+from ..distributed.compression import Wire, encode_change, group_seed, in_memory_order, lay_out
 from ..distributed.replica.selection import Selection
 from ..distributed.topology import Topology
 from ..models.optim import SharedAdam

@@ -29,6 +29,7 @@ from rscd_nb.distributed.compression import lay_out
 from rscd_nb.distributed.methods import HIERARCHICAL_BUCKET_MB
 from rscd_nb.distributed.replica.bucket import fill_buckets, plan_buckets
 from rscd_nb.distributed.replica.schedule import STREAM_BITS
+from rscd_nb.distributed.streaming.intervals import Timing
 from rscd_nb.distributed.topology import Topology, make_topology
 
 # %% ../../nbs/clock/plans.ipynb #d0e5f489
@@ -252,8 +253,11 @@ def _gossip(job: Job, topology: Topology, bits: float) -> Iterator[list[Event]]:
 def _stream(job: Job, topology: Topology, bits: float) -> Iterator[list[Event]]:
     every, overlap = job.cfg.sync_every, job.cfg.overlap
     wait, size = Event(float(overlap > 0), "fragment", age=max(1, overlap)), job.shapes.parameters * bits / 8 / every
+    is_by_size = len(job.replicas) > 2 and job.cfg.outer_lr is None and job.cfg.wire != "sparse"
+    timing = Timing(every, overlap, len(topology.rounds))
     for step in count():
-        yield [wait] * (step >= wait.age) + _round(job, topology, sum(divmod(step, every)), size, 1.0, "fragment", True)
+        number = timing.round(step) if is_by_size else sum(divmod(step, every))
+        yield [wait] * (step >= wait.age) + _round(job, topology, number, size, 1.0, "fragment", True)
 
 # %% ../../nbs/clock/plans.ipynb #edc80ffb
 _SCALARS = 64  # bytes

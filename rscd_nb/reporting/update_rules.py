@@ -67,8 +67,8 @@ RULES = {  # by name: what the method does, and its formula
     ),
     "Streaming gossip": (
         "gives each worker its own model, and sends one fragment of it in each step while training continues. When "
-        r"the peers' copies $\tilde{x}_j$ of a fragment arrive, an outer step $o$ (the identity at short intervals, "
-        "and otherwise with momentum) is applied to their average, and the worker adds its progress since sending.",
+        r"the peers' copies $\tilde{x}_j$ of a fragment arrive, an outer step $o$ is applied to their average, "
+        "and the worker adds its progress since sending.",
         r"x_i \leftarrow o\left(\sum_{j} W_{ij} \tilde{x}_j\right) + (x_i - \tilde{x}_i)",
     ),
     _SPARSE: (
@@ -202,10 +202,25 @@ OPTIONS = (  # whether it applies, and its sentence with the values of factors i
     (lambda f: f["rounds_per_step"] not in (1, "auto"), "Each step has {rounds_per_step} gossip rounds."),
     (lambda f: f["rounds_per_step"] == "auto", r"Each step has at most $\lceil \log_2(n) / 2 \rceil$ gossip rounds."),
     (lambda f: f["full_sync_steps"], "The first {full_sync_steps} steps average gradients over all workers."),
-    (lambda f: f["correct_noise"], "A noise correction rescales the optimizer's steps to those of the global batch."),
     (lambda f: f["second_moment"] != "local", "The optimizer uses the {second_moment} estimate of the second moment."),
     (lambda f: f["first_moment"] == "mixed", "The momentum includes the change from averaging."),
 )
+
+
+_CORRECTED = "A noise correction rescales the optimizer's steps to those of the global batch."
+_BY_SIZE = (
+    "A layer's interval grows as its size to the power 0.8, for the same bytes in each step (compare FedLAMA, "
+    "[Lee et al. 2021](https://arxiv.org/abs/2110.10302)). The outer step adds a moving average of the changes."
+)
+
+
+def _has_intervals_by_size(row: Row) -> bool:
+    "Whether a row is a stream of more than two replicas with the default outer step, from after version 0.9.0."
+    factors, record = row.factors, row.all_runs[0].record
+    per_replica = (record["workers_per_node"] or 1) if factors["between"] == "machines" else 1
+    is_default = factors["sync_every"] == "auto" or factors["outer_lr"] is None
+    is_dense_stream = _rule_used(row) in ("Streaming gossip", "Streaming DiLoCo")
+    return is_dense_stream and is_default and factors["workers"] > 2 * per_replica and record["defaults"] > 1
 
 
 def _configured_text(rows: Sequence[Row]) -> str:
@@ -222,7 +237,12 @@ def _options_text(rows: Sequence[Row]) -> str:
     formats = " or ".join(dict.fromkeys(_compression(row.factors) for row in rows if is_compressed(row.factors)))
     intervals = sorted({row.factors["sync_every"] for row in rows if row.factors["outer_lr"] is None} - {"auto"})
     suited = " or ".join(dict.fromkeys("{:g} and {:g}".format(*suited_outer_step(every)) for every in intervals))
-    options = [about(rows, applies, sentence.replace("{suited}", suited)) for applies, sentence in OPTIONS]
+    by_size = [row.factors for row in rows if _has_intervals_by_size(row)]
+    late = (
+        (lambda f: f in by_size, _BY_SIZE),
+        (lambda f: f["correct_noise"] and f not in by_size, _CORRECTED),  # that outer step replaces it
+    )
+    options = [about(rows, applies, sentence.replace("{suited}", suited)) for applies, sentence in (*OPTIONS, *late)]
     options = [re.sub(r" 1 (step|fully synchronous epoch)s", r" 1 \1", sentence) for sentence in options]
     return paragraph(about(rows, is_compressed, "Messages are {formats}.", formats=formats), *options)
 

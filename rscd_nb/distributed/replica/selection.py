@@ -6,7 +6,8 @@
 __all__ = []
 
 # %% ../../../nbs/distributed/replica/selection.ipynb #492fd3ff
-from collections.abc import Iterable
+from collections.abc import Generator, Iterable
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import groupby, pairwise
@@ -93,8 +94,10 @@ class Rows:
         rows = flat.view(-1, BLOCK)
         return rows[self._span] if self._index is None else rows.index_select(0, self._index)
 
-    def put(self, flat: Tensor, taken: Tensor) -> None:
-        "Write back a result of `take` that has been changed in place."
+    @contextmanager
+    def changing(self, flat: Tensor) -> Generator[Tensor]:
+        "Yield the blocks to be changed in place, and write them back."
+        yield (taken := self.take(flat))
         if self._index is not None:
             flat.view(-1, BLOCK).index_copy_(0, self._index, taken)
 

@@ -12,6 +12,7 @@ from typing import NamedTuple
 import numpy as np
 import torch
 from torch import Tensor
+from torch.linalg import vector_norm
 
 from rscd_nb.distributed.compression import BLOCK
 from rscd_nb.distributed.replica.bucket import GossipBucket
@@ -51,23 +52,31 @@ def _guard(alignment: Tensor) -> Tensor:
 def smoothed_step(
     state: list[Tensor],  # flat: the weights, the group's reference, the anchor and the momentum
     rows: Rows,  # the blocks that were sent
-    sent: Tensor,  # (blocks, BLOCK), their values when they left
-    change: Tensor,  # likewise, the mean of the group's messages; overwritten
+    sent: Tensor,  # (blocks, BLOCK), their values when they left; overwritten
+    change: Tensor,  # likewise, the mean of the group's messages
     kept: Tensor,  # (blocks,), the decay of the momentum
     beta: Tensor,  # likewise, the decay that it has at a constant learning rate
     factors: Factors,
     gain: Tensor,  # (1,)
 ) -> Tensor:  # the mean cosine between this replica's progress and the momentum
     "Take the outer step of some blocks, and keep the progress since they left."
-    weights, reference, anchor, momentum = taken = [rows.take(flat) for flat in state]
-    cosine = torch.cosine_similarity(anchor - sent, momentum, eps=1e-30).nan_to_num_(0, 0, 0).mean()
-    gradient = torch.sub(anchor, reference.add_(change), out=change)
-    momentum.mul_(kept[:, None]).addcmul_(gradient, 1 - beta[:, None])
-    anchor.addcmul_(gradient, 1 + gain * factors.of_change, value=-1)
-    anchor.addcmul_(momentum, gain, value=-factors.of_momentum)
-    weights.sub_(sent).add_(anchor)
-    for flat, blocks in zip(state, taken):
-        rows.put(flat, blocks)
+    weights, references, anchors, momenta = state
+    with rows.changing(references) as reference:
+        mean = change.copy_(reference.add_(change))
+    with rows.changing(weights) as own:
+        own.sub_(sent)
+    del reference, own  # gathered copies
+    with rows.changing(anchors) as anchor, rows.changing(momenta) as momentum:
+        progress = sent.sub_(anchor)
+        norms = vector_norm(progress, dim=1) * vector_norm(momentum, dim=1)
+        cosine = -progress.mul_(momentum).sum(1).div_(norms).nan_to_num_(0, 0, 0).mean()
+        gradient = torch.sub(anchor, mean, out=mean)
+        momentum.mul_(kept[:, None]).addcmul_(gradient, 1 - beta[:, None])
+        anchor.addcmul_(gradient, 1 + gain * factors.of_change, value=-1)
+        anchor.addcmul_(momentum, gain, value=-factors.of_momentum)
+    del momentum
+    with rows.changing(weights) as own:
+        own.add_(anchor)
     return cosine
 
 # %% ../../../nbs/distributed/streaming/smoothed_step.ipynb #41d662e2

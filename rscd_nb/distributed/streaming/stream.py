@@ -101,10 +101,10 @@ def encode_selection(
     form, state = Format(selection.runs), (bucket.flat, bucket.wire_state[group][0], bucket.memory["error"])
     if bucket.flat.is_cpu and form.has_kernels:
         return form, *form.encode_compiled(state, selection.blocks, _FED_BACK)
-    weights, reference, error = map((rows := Rows(selection, bucket.flat.device)).take, state)
-    message, sent = form.encode(weights.view(-1), reference.view(-1), error.view(-1), _FED_BACK)
-    rows.put(bucket.memory["error"], error)
-    return form, message, sent
+    rows = Rows(selection, bucket.flat.device)
+    weights, reference = (rows.take(flat).view(-1) for flat in state[:2])
+    with rows.changing(bucket.memory["error"]) as error:
+        return form, *form.encode(weights, reference, error.view(-1), _FED_BACK)
 
 # %% ../../../nbs/distributed/streaming/stream.ipynb #135fd7ad
 class FragmentMean(Mean):

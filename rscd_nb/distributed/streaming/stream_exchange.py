@@ -79,9 +79,8 @@ class Fragments(ExchangePart):
             bucket.read_weights()
         if stream.has_drift and machine:  # compression would amplify a difference in the last bit
             if departure.selection:
-                rows = Rows(departure.selection, bucket.flat.device)
-                machine.pass_on(weights := rows.take(bucket.flat))
-                rows.put(bucket.flat, weights)
+                with Rows(departure.selection, bucket.flat.device).changing(bucket.flat) as weights:
+                    machine.pass_on(weights)
             else:
                 machine.pass_on(bucket.flat[departure.span])
             bucket.write_weights()
