@@ -58,6 +58,8 @@ CASES = [
     Case("ed2d1d2b", "sparse", 4, "conv", dict(sync_every=3, overlap=2, compression="sparse")),
     Case("ed2d1d2b", "sparse_sgd", 3, "conv", dict(sync_every=3, overlap=1, compression="sparse"), "SGD"),
     Case("532a79da", "scattered", 3, "conv", SCATTERED | dict(sync_every=4, fragments=2, compression="int4")),
+    Case("56f9a075", "rare", 4, "conv", dict(sync_every=9, overlap=2)),
+    Case("56f9a075", "frequent", 4, "conv", dict(sync_every=3, overlap=2)),
 ]
 MAX_CONSENSUS_DISTANCE = 0.2
 STEPS_AFTER = 10  # from the checkpoint to the weights that are stored as "end"

@@ -95,6 +95,7 @@ BUILT_IN = {
     "accumulation": GOSSIP | dict(sync_every=2, accumulate=2),
     "machines": GOSSIP | MACHINES | dict(wire="int8", sync_bn="corrected"),
     "stream": GOSSIP | dict(wire="int4", sync_every=4, overlap=2),
+    "stream with one interval": GOSSIP | dict(wire="int4", sync_every=4, overlap=2, outer_lr=1.0),
     "sparse stream": GOSSIP | dict(wire="sparse", sync_every=2),
     "DiLoCo": DILOCO | MACHINES | dict(sync_every=4),
     "Streaming DiLoCo": DILOCO | dict(wire="int4", sync_every=6, fragments=3, overlap=2),

@@ -83,7 +83,7 @@ def test_model_stays_after_the_rate_drops_to_zero():
 
 
 @on_workers(3)
-def test_replicas_with_different_rates_share_an_anchor_and_resume_exactly():
+def test_replicas_with_different_rates_share_a_reference_and_resume_exactly():
     for options in (DILOCO, STREAM | {"topology": "complete"}):
         training = Training(**options).run(100).run(5, rates=(0.01 + 0.01 * dist.get_rank(), 0.05))
         assert torch.equal(training.resumed(**options).run(25).weights(), training.run(25).weights())
