@@ -6,8 +6,10 @@
 __all__ = []
 
 # %% ../../../nbs/distributed/replica/learning_rates.ipynb #3f6a9522
+import math
 import weakref
 from collections.abc import Callable, Sequence
+from itertools import chain
 from typing import Any
 
 import numpy as np
@@ -96,13 +98,20 @@ class LearningRates:
                 excess[max(start - at.start, 0) : stop - at.start].mul_(factors[group])
         return excess
 
-    def ratios(self, blocks: np.ndarray, intervals: np.ndarray) -> Tensor:  # (blocks,)
+    def ratios(
+        self,
+        blocks: np.ndarray,
+        intervals: np.ndarray,  # of these blocks
+        enough: float = math.inf,  # a ratio from which on the caller needs no value
+    ) -> Tensor | None:  # (blocks,); None: all are enough, or not known yet
         "Return the ratio of the rates in each block's last two intervals. It is 0 if both are zero."
         if not (longest := len(self._history) // 2):
-            return torch.ones(len(blocks), device="cpu")
+            return None
         groups = sorted(self._history[-1])
-        rates = _as_tensor([step[k] for step in reversed(self._history) for k in groups])
-        sums = rates.view(-1, len(groups)).cumsum(0)
+        columns: list[list[Any]] = [[step[k] for step in reversed(self._history)] for k in groups]
+        if all(set(map(type, rates)) == {float} and min(rates) > enough * max(rates) for rates in columns):
+            return None
+        sums = _as_tensor([*chain(*columns)]).view(len(groups), -1).T.cumsum(0)
         table = (sums[:longest] / (sums[1::2] - sums[:longest])).nan_to_num_(0)  # by interval and group
         params = np.searchsorted(self._bounds, blocks * BLOCK, side="right") - 1
         index = (np.minimum(intervals, longest) - 1) * len(groups) + np.searchsorted(groups, self._groups)[params]

@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import groupby, pairwise
+from operator import attrgetter
 from typing import NamedTuple
 
 import numpy as np
@@ -49,26 +50,33 @@ class Selection:
         "Select those portions that have blocks."
         return cls(tuple(portion for portion in portions if portion.start < portion.stop))
 
-    @property
+    @cached_property
     def spans(self) -> list[slice]:
         "The weights of each portion."
-        return [slice(portion.start * BLOCK, portion.stop * BLOCK) for portion in self.portions]
+        return [slice(start * BLOCK, stop * BLOCK) for start, stop, _, _ in self.portions]
 
     @property
     def runs(self) -> list[tuple[int, str]]:
         "The number of blocks and the compression of each section of the message."
-        sections = groupby(self.portions, lambda portion: portion.compression)
-        return [(sum(portion.blocks for portion in same), compression) for compression, same in sections]
+        sections = groupby(self.portions, attrgetter("compression"))
+        return [(sum([stop - start for start, stop, _, _ in same]), compression) for compression, same in sections]
+
+    @cached_property
+    def _columns(self) -> np.ndarray:  # the portions' starts, stops and intervals
+        return np.array([*zip(*self.portions)][:3])
 
     @cached_property
     def blocks(self) -> np.ndarray:
         "The index of each block in the bucket."
-        return np.concatenate([np.arange(portion.start, portion.stop) for portion in self.portions])
+        starts, stops, _ = self._columns
+        ends = (stops - starts).cumsum()  # in the message
+        return (stops - ends).repeat(stops - starts) + np.arange(ends[-1])
 
     @property
     def intervals(self) -> np.ndarray:
         "The interval of each block."
-        return np.repeat([one.interval for one in self.portions], [one.blocks for one in self.portions])
+        starts, stops, intervals = self._columns
+        return intervals.repeat(stops - starts)
 
     def halves(self) -> tuple["Selection", "Selection"]:
         "Split the selection in the middle of its blocks."
@@ -104,5 +112,4 @@ class Rows:
 # %% ../../../nbs/distributed/replica/selection.ipynb #b86db037
 def have_overlap(spans: Iterable[slice]) -> bool:
     "Return whether any two of these spans share a weight."
-    ordered = sorted((span.start, span.stop) for span in spans)
-    return any(start < stop for (_, stop), (start, _) in pairwise(ordered))
+    return any([after.start < before.stop for before, after in pairwise(sorted(spans, key=attrgetter("start")))])

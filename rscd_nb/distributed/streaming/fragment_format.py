@@ -171,6 +171,10 @@ class Format(NamedTuple):
         "Decode a message, and add `share` times its values to `total`."
         if self.is_sparse:
             return add_sparse(total, message, share)
+        if total.is_cpu and self.has_kernels:
+            for wire, at, section in self._sections(message):
+                wire.add_array(total.numpy()[at], section, share)
+            return
         parts = message.split([_bytes(*run) // message.element_size() for run in self.runs])
         for (at, compression), part in zip(self._spans(), parts):
             _wire(compression).add(total[at], part, share)

@@ -32,6 +32,12 @@ def layer_bounds(params: Sequence[Tensor]) -> tuple[int, ...]:
 LONGEST = 4  # times `sync_every`
 
 
+@lru_cache(64)
+def _choices(sync_every: int, overlap: int, rounds: int) -> list[int]:
+    coprime = [steps for steps in range(max(1, overlap), LONGEST * sync_every + 1) if math.gcd(steps, rounds) == 1]
+    return coprime if coprime and coprime[0] <= sync_every <= coprime[-1] else []
+
+
 class Timing(NamedTuple):
     "What limits the intervals."
 
@@ -42,9 +48,7 @@ class Timing(NamedTuple):
     @property
     def choices(self) -> list[int]:
         "The intervals that a layer may have, in ascending order. Empty if they cannot average `sync_every`."
-        steps = range(max(1, self.overlap), LONGEST * self.sync_every + 1)
-        coprime = [interval for interval in steps if math.gcd(interval, self.rounds) == 1]
-        return coprime if coprime and coprime[0] <= self.sync_every <= coprime[-1] else []
+        return _choices(*self)
 
     def round(self, step: int) -> int:
         "Return the topology's round in a step, counted from 0."
@@ -95,7 +99,9 @@ def plan_intervals(
 def select(plan: Sequence[Portion], step: int) -> Selection:
     "Return the blocks that leave in a step."
     parts = []
-    for k, portion in enumerate(plan):
-        part, blocks, interval = (step + k) % portion.interval, portion.blocks, portion.interval
-        parts.append(portion.cut(blocks * part // interval, blocks * (part + 1) // interval))
-    return Selection.of(parts)
+    for k, (start, stop, interval, compression) in enumerate(plan):
+        part, blocks = (step + k) % interval, stop - start
+        first, last = start + blocks * part // interval, start + blocks * (part + 1) // interval
+        if first < last:
+            parts.append(Portion(first, last, interval, compression))
+    return Selection(tuple(parts))

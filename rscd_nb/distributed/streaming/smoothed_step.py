@@ -93,8 +93,9 @@ def apply_smoothed(
     memory, device, intervals = bucket.memory, sent.device, selection.intervals
     state, gain = [bucket.flat, references, memory["anchor"], memory["momentum"]], _guard(memory["alignment"])
     beta = decays(intervals, replicas).to(device, non_blocking=True)
-    ratios = bucket.rates.ratios(selection.blocks, intervals) if bucket.rates else beta
-    inputs = sent.view(-1, BLOCK), change.view(-1, BLOCK), beta.minimum(ratios.to(device, non_blocking=True)), beta
+    ratios = bucket.rates.ratios(selection.blocks, intervals, enough=math.exp(-1 / _MEMORY)) if bucket.rates else None
+    kept = beta if ratios is None else beta.minimum(ratios.to(device, non_blocking=True))
+    inputs = sent.view(-1, BLOCK), change.view(-1, BLOCK), kept, beta
     if sent.is_cpu:
         from rscd_nb.distributed.kernels import smoothed_step_kernel
 
