@@ -376,10 +376,10 @@ def stream(
     sync_every: int,
     overlap: int,  # at least 1
 ) -> None:
-    "Train up to 64 replicas as a stream with intervals by size would. The last `overlap` messages stay in flight."
+    "Train up to eight replicas as a stream with intervals by size would. The last `overlap` messages stay in flight."
     anchor, momentum, error, alignment = x.clone(), 0 * x, 0 * x, torch.zeros(len(x), 1, 1)
     references, in_flight = {groups: x.clone() for groups in topology.rounds}, {}
-    rare = min(1, math.log(sync_every, 9))
+    rare, least = min(1, math.log(sync_every, 9)), max(0.8, 0.88 ** max(1, sync_every / 9))
 
     def ratio(t: int, interval: int) -> float:
         "The sum of the rates in the last interval, over that in the one before."
@@ -391,7 +391,7 @@ def stream(
         step = update(t, x)
         if t in in_flight:
             at, intervals, mean, sent = in_flight.pop(t)
-            beta = torch.tensor([[max(0.88, math.exp(-h / 70))] for h in intervals])
+            beta = torch.tensor([[max(least, math.exp(-h / 70))] for h in intervals])
             kept = beta.minimum(torch.tensor([[ratio(t, h)] for h in intervals]))
             gain = min(1, t / 30 / max(9, sync_every)) * ((0.4 - alignment) / 0.1).clamp(0, 1)
             cosine = torch.cosine_similarity(sent - anchor[:, at], momentum[:, at], dim=2, eps=1e-30)

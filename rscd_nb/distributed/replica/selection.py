@@ -72,7 +72,7 @@ class Selection:
         ends = (stops - starts).cumsum()  # in the message
         return (stops - ends).repeat(stops - starts) + np.arange(ends[-1])
 
-    @property
+    @cached_property
     def intervals(self) -> np.ndarray:
         "The interval of each block."
         starts, stops, intervals = self._columns

@@ -22,9 +22,9 @@ from rscd_nb.distributed.replica.selection import Rows, Selection
 _MEMORY = 70  # steps
 
 
-def decays(intervals: np.ndarray, replicas: int) -> Tensor:
+def decays(intervals: np.ndarray, sync_every: int, replicas: int) -> Tensor:
     "Return beta for each interval."
-    least = max(0.88, 1 - 0.72 / math.log2(replicas))
+    least = max(0.88 ** max(1, sync_every / 9), 0.8, 1 - 0.72 / math.log2(replicas))
     return torch.from_numpy(np.exp(intervals / -_MEMORY, dtype=np.float32)).clamp_(min=least)
 
 # %% ../../../nbs/distributed/streaming/smoothed_step.ipynb #0303c734
@@ -87,12 +87,12 @@ def apply_smoothed(
     sent: Tensor,  # flat, as is the next
     change: Tensor,  # the mean of the group's messages
     factors: Factors,
-    replicas: int,
+    beta: Tensor,  # of each block, from `decays`
 ) -> None:
     "Take the smoothed outer step, and update the alignment."
     memory, device, intervals = bucket.memory, sent.device, selection.intervals
     state, gain = [bucket.flat, references, memory["anchor"], memory["momentum"]], _guard(memory["alignment"])
-    beta = decays(intervals, replicas).to(device, non_blocking=True)
+    beta = beta.to(device, non_blocking=True)
     ratios = bucket.rates.ratios(selection.blocks, intervals, enough=math.exp(-1 / _MEMORY)) if bucket.rates else None
     kept = beta if ratios is None else beta.minimum(ratios.to(device, non_blocking=True))
     inputs = sent.view(-1, BLOCK), change.view(-1, BLOCK), kept, beta

@@ -16,7 +16,7 @@ from rscd_nb.distributed.replica.bucket import GossipBucket
 from rscd_nb.distributed.replica.schedule import Schedule
 from rscd_nb.distributed.replica.step_parts import Departure, OuterStep
 from rscd_nb.distributed.streaming.adaptive_step import adaptive_step, adaptive_step_on_cpu, mean_and_variance
-from rscd_nb.distributed.streaming.smoothed_step import Factors, apply_smoothed
+from rscd_nb.distributed.streaming.smoothed_step import Factors, apply_smoothed, decays
 from rscd_nb.distributed.streaming.sparse_rule import SparseState, mix_in_operations
 from rscd_nb.distributed.streaming.stream import FragmentMean, sparse_state, stream_of
 
@@ -63,9 +63,9 @@ class StreamStep(OuterStep):
     def apply(self, bucket: GossipBucket, mean: FragmentMean) -> None:
         if selection := mean.fragment.selection:
             factors = Factors.after(stream_of(bucket).steps or 0, mean.schedule.sync_every)
-            sent, replicas = mean.fragment.sent, self.engine.workers.models
+            beta = decays(selection.intervals, mean.schedule.sync_every, self.engine.workers.models)
             self._prepare_smoothed(bucket, mean.references)
-            apply_smoothed(bucket, selection, mean.references, sent, mean.change(), factors, replicas)
+            apply_smoothed(bucket, selection, mean.references, mean.fragment.sent, mean.change(), factors, beta)
         elif mean.fragment.format.is_sparse:
             apply_sparse(bucket, mean)
         elif mean.schedule.outer_lr is None:
