@@ -33,6 +33,12 @@ def _rate_of(group: dict[str, Any]) -> Rate:
     return 1.0 if rate is None else float(rate)
 
 
+def _momentum_of(group: dict[str, Any]) -> float:
+    "A parameter group's momentum factor, or 0 if it has none."
+    factor = group["betas"][0] if "betas" in group else group.get("momentum")
+    return float(factor) if isinstance(factor, (float, Tensor)) else 0.0
+
+
 def _sum(rates: list[Any]) -> Rate:
     return torch.stack(rates).sum() if all(isinstance(rate, Tensor) for rate in rates) else sum(rates)
 
@@ -60,6 +66,7 @@ class LearningRates:
         self._optimizer: Callable[[], Optimizer | None] = lambda: None
         self._groups = [0] * len(params)  # the index of each parameter's group
         self._history: list[dict[int, Rate]] = []  # for each step, by group
+        self.has_momentum = False  # whether the optimizer averages its gradients over four steps or more
 
     def follow(self, optimizer: Optimizer) -> None:
         "Read the rates from this optimizer from now on."
@@ -68,6 +75,7 @@ class LearningRates:
         earlier = dict(zip(groups, self._groups))
         self._history = [{new: rates[old] for new, old in earlier.items()} for rates in self._history]
         self._optimizer, self._groups = weakref.ref(optimizer), groups
+        self.has_momentum = all(_momentum_of(group) >= 0.75 for group in optimizer.param_groups)
 
     def record(self, interval: int) -> None:
         "Note the rates of this step."
@@ -118,12 +126,12 @@ class LearningRates:
         return table.take(torch.from_numpy(index).to(table.device, non_blocking=True))
 
     def state_dict(self) -> dict[str, Any]:
-        "The rates, and the group of each parameter."
-        return {"groups": self._groups, "history": list(self._history)}
+        "The rates, the group of each parameter, and `has_momentum`."
+        return {"groups": self._groups, "history": list(self._history), "has_momentum": self.has_momentum}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         "Restore the result of `state_dict`."
-        self._groups = state["groups"]
+        self._groups, self.has_momentum = state["groups"], state["has_momentum"]
         self._history = list(tree_map_only(Tensor, lambda t: t.to(self._params[0].device), state["history"]))
         if optimizer := self._optimizer():
             self.follow(optimizer)

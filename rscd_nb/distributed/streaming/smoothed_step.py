@@ -36,17 +36,19 @@ class Factors(NamedTuple):
 
     of_change: float
     of_momentum: float
+    floor: float  # of the guard
 
     @classmethod
-    def after(cls, steps: int, sync_every: int) -> "Factors":
+    def after(cls, steps: int, sync_every: int, has_momentum: bool = False) -> "Factors":
         "Return the factors after so many steps of a stream, with their warm-up."
         rare, warm = min(1.0, math.log(sync_every, 9)), min(1.0, steps / (30 * max(9, sync_every)))
-        return cls(warm * -0.3 * rare, warm * (1.5 + 1.3 * rare))
+        floor = min(0.8, max(0.0, 0.08 * (sync_every - 6))) if has_momentum else 0.0
+        return cls(warm * -0.3 * rare, warm * (1.5 + 1.3 * rare), floor)
 
 
-def _guard(alignment: Tensor) -> Tensor:
+def _guard(alignment: Tensor, floor: float = 0.0) -> Tensor:
     low, high = _ALIGNED
-    return (high - alignment).div_(high - low).clamp_(0, 1)
+    return (high - alignment).div_(high - low).clamp_(floor, 1)
 
 # %% ../../../nbs/distributed/streaming/smoothed_step.ipynb #4b966d1e
 def smoothed_step(
@@ -91,7 +93,8 @@ def apply_smoothed(
 ) -> None:
     "Take the smoothed outer step, and update the alignment."
     memory, device, intervals = bucket.memory, sent.device, selection.intervals
-    state, gain = [bucket.flat, references, memory["anchor"], memory["momentum"]], _guard(memory["alignment"])
+    state = [bucket.flat, references, memory["anchor"], memory["momentum"]]
+    gain = _guard(memory["alignment"], factors.floor)
     beta = beta.to(device, non_blocking=True)
     ratios = bucket.rates.ratios(selection.blocks, intervals, enough=math.exp(-1 / _MEMORY)) if bucket.rates else None
     kept = beta if ratios is None else beta.minimum(ratios.to(device, non_blocking=True))
@@ -100,7 +103,7 @@ def apply_smoothed(
         from rscd_nb.distributed.kernels import smoothed_step_kernel
 
         arrays = [flat.numpy().reshape(-1, BLOCK) for flat in state]
-        scaled = [np.float32(gain.item() * factor) for factor in factors]
+        scaled = [np.float32(gain.item() * factor) for factor in (factors.of_change, factors.of_momentum)]
         cosine = smoothed_step_kernel(*arrays, selection.blocks, *(t.numpy() for t in inputs), *scaled)
     else:
         cosine = smoothed_step(state, Rows(selection, device), *inputs, factors, gain)
