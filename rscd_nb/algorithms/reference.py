@@ -382,6 +382,7 @@ def stream(
     references, in_flight = {groups: x.clone() for groups in topology.rounds}, {}
     rare, least = min(1, math.log(sync_every, 9)), max(0.8, 0.88 ** max(1, sync_every / 9))
     floor = min(0.8, max(0, 0.08 * (sync_every - 6))) if has_momentum else 0
+    ceiling = (math.sqrt(len(x)) - 1) / (math.sqrt(8) - 1)
 
     def ratio(t: int, interval: int) -> float:
         "The sum of the rates in the last interval, over that in the one before."
@@ -395,7 +396,8 @@ def stream(
             at, intervals, mean, sent = in_flight.pop(t)
             beta = torch.tensor([[max(least, math.exp(-h / 70))] for h in intervals])
             kept = beta.minimum(torch.tensor([[ratio(t, h)] for h in intervals]))
-            gain = min(1, t / 30 / max(9, sync_every)) * ((0.4 - alignment) / 0.1).clamp(floor, 1)
+            guard = ((0.4 - alignment) / 0.1).clamp(0, 1)
+            gain = min(1, t / 30 / max(9, sync_every)) * (ceiling * guard).clamp(min=floor)
             cosine = torch.cosine_similarity(sent - anchor[:, at], momentum[:, at], dim=2, eps=1e-30)
             alignment = 0.98 * alignment + 0.02 * cosine.mean(1).view(-1, 1, 1)
             g = mean - anchor[:, at]

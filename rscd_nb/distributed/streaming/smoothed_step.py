@@ -36,19 +36,21 @@ class Factors(NamedTuple):
 
     of_change: float
     of_momentum: float
-    floor: float  # of the guard
+    ceiling: float  # of the gain
+    floor: float
 
     @classmethod
-    def after(cls, steps: int, sync_every: int, has_momentum: bool = False) -> "Factors":
+    def after(cls, steps: int, sync_every: int, replicas: int, has_momentum: bool = False) -> "Factors":
         "Return the factors after so many steps of a stream, with their warm-up."
         rare, warm = min(1.0, math.log(sync_every, 9)), min(1.0, steps / (30 * max(9, sync_every)))
         floor = min(0.8, max(0.0, 0.08 * (sync_every - 6))) if has_momentum else 0.0
-        return cls(warm * -0.3 * rare, warm * (1.5 + 1.3 * rare), floor)
+        ceiling = min(1.0, (math.sqrt(replicas) - 1) / (math.sqrt(8) - 1))
+        return cls(warm * -0.3 * rare, warm * (1.5 + 1.3 * rare), ceiling, floor)
 
-
-def _guard(alignment: Tensor, floor: float = 0.0) -> Tensor:
-    low, high = _ALIGNED
-    return (high - alignment).div_(high - low).clamp_(floor, 1)
+    def gain(self, alignment: Tensor) -> Tensor:
+        "Return the gain without its warm-up, which the factors contain."
+        low, high = _ALIGNED
+        return (high - alignment).div_(high - low).clamp_(0, 1).mul_(self.ceiling).clamp_(min=self.floor)
 
 # %% ../../../nbs/distributed/streaming/smoothed_step.ipynb #4b966d1e
 def smoothed_step(
@@ -94,7 +96,7 @@ def apply_smoothed(
     "Take the smoothed outer step, and update the alignment."
     memory, device, intervals = bucket.memory, sent.device, selection.intervals
     state = [bucket.flat, references, memory["anchor"], memory["momentum"]]
-    gain = _guard(memory["alignment"], factors.floor)
+    gain = factors.gain(memory["alignment"])
     beta = beta.to(device, non_blocking=True)
     ratios = bucket.rates.ratios(selection.blocks, intervals, enough=math.exp(-1 / _MEMORY)) if bucket.rates else None
     kept = beta if ratios is None else beta.minimum(ratios.to(device, non_blocking=True))

@@ -62,9 +62,10 @@ class StreamStep(OuterStep):
 
     def apply(self, bucket: GossipBucket, mean: FragmentMean) -> None:
         if selection := mean.fragment.selection:
+            every, replicas = mean.schedule.sync_every, self.engine.workers.models
             has_momentum = bool(bucket.rates and bucket.rates.has_momentum)
-            factors = Factors.after(stream_of(bucket).steps or 0, mean.schedule.sync_every, has_momentum)
-            beta = decays(selection.intervals, mean.schedule.sync_every, self.engine.workers.models)
+            factors = Factors.after(stream_of(bucket).steps or 0, every, replicas, has_momentum)
+            beta = decays(selection.intervals, every, replicas)
             self._prepare_smoothed(bucket, mean.references)
             apply_smoothed(bucket, selection, mean.references, mean.fragment.sent, mean.change(), factors, beta)
         elif mean.fragment.format.is_sparse:
