@@ -112,4 +112,4 @@ class Rows:
 # %% ../../../nbs/distributed/replica/selection.ipynb #b86db037
 def have_overlap(spans: Iterable[slice]) -> bool:
     "Return whether any two of these spans share a weight."
-    return any([after.start < before.stop for before, after in pairwise(sorted(spans, key=attrgetter("start")))])
+    return any(after.start < before.stop for before, after in pairwise(sorted(spans, key=attrgetter("start"))))
