@@ -19,6 +19,7 @@ from rscd_nb import GossipDataParallel
 from rscd_nb.config import Config, TrainConfig
 from rscd_nb.distributed.comm.link import Link
 from rscd_nb.distributed.comm.process_group import gather
+from rscd_nb.distributed.streaming.stream_step import StreamStep, apply_nesterov
 
 TEACHER = torch.randn(16, 4, generator=torch.Generator().manual_seed(1))
 STREAM = dict(sync_every=9, overlap=2)
@@ -27,6 +28,11 @@ STREAM = dict(sync_every=9, overlap=2)
 def batch(seed: int, size: int) -> tuple[torch.Tensor, torch.Tensor]:
     x = torch.randn(size, 16, generator=(draws := torch.Generator().manual_seed(seed)))
     return x, (x @ TEACHER + torch.randn(size, 4, generator=draws)).argmax(1)
+
+
+class OwnStep(StreamStep):
+    def apply(self, bucket, mean):
+        apply_nesterov(bucket, mean)
 
 
 class Training:
@@ -78,6 +84,8 @@ def test_default_has_intervals_by_size_and_the_bytes_of_one_interval():
     assert default.is_by_size and not fixed.is_by_size
     assert default.model.bytes_sent == pytest.approx(fixed.model.bytes_sent, rel=0.02)
     assert Training(sync_every=1, overlap=1).run(3).is_by_size
+    with patch.object(GossipDataParallel, "outer_step_class", OwnStep):
+        assert not Training(**STREAM).run(5).is_by_size
     pair = [dist.new_group(ranks) for ranks in ([0, 1], [2, 3])][dist.get_rank() // 2]
     assert not Training(**STREAM, process_group=pair).run(3).is_by_size
 

@@ -104,7 +104,7 @@ def _bucket_1(bucket: State) -> State:
 
 # %% ../../nbs/base/migrations.ipynb #69c466b2
 def _bucket_2(bucket: State) -> State:
-    bucket = bucket | {"rates": bucket["rates"] and bucket["rates"] | {"has_momentum": False}}
+    bucket = bucket | {"rates": bucket["rates"] and bucket["rates"] | {"has_momentum": None}}
     if not (stream := bucket["stream"]):
         return bucket
     in_flight = [[*fragment[:6], None] for fragment in stream["in_flight"]]

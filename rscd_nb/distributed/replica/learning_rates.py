@@ -66,7 +66,7 @@ class LearningRates:
         self._optimizer: Callable[[], Optimizer | None] = lambda: None
         self._groups = [0] * len(params)  # the index of each parameter's group
         self._history: list[dict[int, Rate]] = []  # for each step, by group
-        self.has_momentum = False  # whether the optimizer averages its gradients over four steps or more
+        self.has_momentum: bool | None = None  # whether the first optimizer began with a momentum of 0.75 or more
 
     def follow(self, optimizer: Optimizer) -> None:
         "Read the rates from this optimizer from now on."
@@ -75,7 +75,8 @@ class LearningRates:
         earlier = dict(zip(groups, self._groups))
         self._history = [{new: rates[old] for new, old in earlier.items()} for rates in self._history]
         self._optimizer, self._groups = weakref.ref(optimizer), groups
-        self.has_momentum = all(_momentum_of(group) >= 0.75 for group in optimizer.param_groups)
+        if self.has_momentum is None:
+            self.has_momentum = all(_momentum_of(group) >= 0.75 for group in optimizer.param_groups)
 
     def record(self, interval: int) -> None:
         "Note the rates of this step."

@@ -14,7 +14,7 @@ from rscd_nb.distributed.compression import BLOCK
 from rscd_nb.distributed.engine import outer_step
 from rscd_nb.distributed.replica.bucket import GossipBucket
 from rscd_nb.distributed.replica.schedule import Schedule
-from rscd_nb.distributed.replica.step_parts import Departure, OuterStep
+from rscd_nb.distributed.replica.step_parts import Departure, Engine, OuterStep
 from rscd_nb.distributed.streaming.adaptive_step import adaptive_step, adaptive_step_on_cpu, mean_and_variance
 from rscd_nb.distributed.streaming.smoothed_step import Factors, apply_smoothed, decays
 from rscd_nb.distributed.streaming.sparse_rule import SparseState, mix_in_operations
@@ -58,7 +58,10 @@ class StreamStep(OuterStep):
     "Takes the outer step with which a fragment left."
 
     tensors, reads_sparse = ("momentum",), True
-    reads_selections = True
+
+    def __init__(self, engine: Engine) -> None:
+        super().__init__(engine)
+        self.reads_selections = type(self).apply is StreamStep.apply
 
     def apply(self, bucket: GossipBucket, mean: FragmentMean) -> None:
         if selection := mean.fragment.selection:
