@@ -93,14 +93,14 @@ class Rows:
 
     def __init__(self, selection: Selection, device: torch.device) -> None:
         portions = selection.portions
-        is_contiguous = all(before.stop == after.start for before, after in pairwise(portions))
+        self.is_consecutive = all(before.stop == after.start for before, after in pairwise(portions))
         self._span = slice(portions[0].start, portions[-1].stop)
-        self._index = None if is_contiguous else torch.from_numpy(selection.blocks).to(device, non_blocking=True)
+        self._index = None if self.is_consecutive else torch.from_numpy(selection.blocks).to(device, non_blocking=True)
 
-    def take(self, flat: Tensor) -> Tensor:
-        "Return the blocks, one in each row. This may be a view."
+    def take(self, flat: Tensor, spare: Tensor | None = None) -> Tensor:
+        "Return the blocks, one in each row: a view if they are consecutive, or else a copy, which overwrites `spare`."
         rows = flat.view(-1, BLOCK)
-        return rows[self._span] if self._index is None else rows.index_select(0, self._index)
+        return rows[self._span] if self._index is None else torch.index_select(rows, 0, self._index, out=spare)
 
     def add(self, flat: Tensor, values: Tensor, alpha: float = 1) -> None:
         "Add `alpha` times a row of values to each block, without a copy of the blocks."
@@ -110,9 +110,9 @@ class Rows:
             flat.view(-1, BLOCK).index_add_(0, self._index, values, alpha=alpha)
 
     @contextmanager
-    def changing(self, flat: Tensor) -> Generator[Tensor]:
+    def changing(self, flat: Tensor, spare: Tensor | None = None) -> Generator[Tensor]:
         "Yield the blocks to be changed in place, and write them back."
-        yield (taken := self.take(flat))
+        yield (taken := self.take(flat, spare))
         if self._index is not None:
             flat.view(-1, BLOCK).index_copy_(0, self._index, taken)
 

@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 from torch.nn.modules.conv import _ConvNd
 
-from rscd_nb.distributed.compression import BLOCK, WIRES, Quantized, Wire, WireSettings, encode_change, lay_out
+from rscd_nb.distributed.compression import BLOCK, WIRES, Quantized, Wire, WireSettings, chunks, encode_change, lay_out
 from rscd_nb.distributed.replica.schedule import STREAM_BITS
 from rscd_nb.distributed.streaming.adaptive_step import adaptive_step_on_cpu
 from rscd_nb.distributed.streaming.sparse_format import add_sparse
@@ -49,16 +49,12 @@ def _wire(compression: str) -> Any:  # a `Wire`
     return WIRES[compression]([], WireSettings(compression))
 
 
-def _encode_in_operations(wire: Wire, weights: Tensor, change: Tensor, error: Tensor, share: float = 1) -> Tensor:
-    "Return the message of `change`, update `error`, and overwrite `change` by the weights that both stand for."
-    error.copy_(change)
-    message = encode_change(wire, left_out := change)
-    error.sub_(left_out).abs_()
-    torch.minimum(error, left_out.abs(), out=error).copysign_(left_out)
-    if share != 1:
-        error.mul_(share)
-    left_out.neg_().add_(error).add_(weights)
-    return message
+def _limit_error(error: Tensor, left_out: Tensor) -> None:
+    "Overwrite the values that were sent, in `error`, by as much of `left_out` as their magnitude allows."
+    error.abs_()
+    for at in chunks(error):
+        error[at].clamp_(max=left_out[at].abs())
+    error.copysign_(left_out)
 
 # %% ../../../nbs/distributed/streaming/fragment_format.ipynb #4f9feacf
 @cache
@@ -130,11 +126,18 @@ class Format(NamedTuple):
         "Compress the difference between a fragment and its reference."
         if weights.is_cpu and self.has_kernels:
             return self.encode_compiled([weights, reference, error], np.arange(len(weights) // BLOCK), share)
-        change = (weights - reference).add_(error)
-        messages = [
-            _encode_in_operations(_wire(name), weights[at], change[at], error[at], share) for at, name in self._spans()
-        ]
-        return torch.cat(messages) if len(messages) > 1 else messages[0], change
+        message = self.encode_in_operations(change := weights - reference, error, share)
+        return message, change.add_(weights)
+
+    def encode_in_operations(self, change: Tensor, error: Tensor, share: float = 1) -> Tensor:
+        "Return the message of `change + error`. Update `error`, and overwrite `change` by minus what the weights keep."
+        error.copy_(change.add_(error))
+        messages = [encode_change(_wire(name), change[at]) for at, name in self._spans()]
+        _limit_error(error.sub_(change), left_out=change)
+        if share != 1:
+            error.mul_(share)
+        torch.sub(error, change, out=change)
+        return torch.cat(messages) if len(messages) > 1 else messages[0]
 
     @property
     def has_kernels(self) -> bool:

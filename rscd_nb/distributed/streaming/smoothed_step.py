@@ -67,14 +67,16 @@ def smoothed_step(
     weights, references, anchors, momenta = state
     rows.add(references, change)
     rows.add(weights, sent, alpha=-1)
-    with rows.changing(anchors) as anchor:
-        progress, gradient = sent.sub_(anchor), torch.sub(anchor, rows.take(references), out=change)
-        with rows.changing(momenta) as momentum:
-            norms = vector_norm(progress, dim=1) * vector_norm(momentum, dim=1)
-            cosine = -progress.mul_(momentum).sum(1).div_(norms).nan_to_num_(0, 0, 0).mean()
-            momentum.mul_(kept[:, None]).addcmul_(gradient, 1 - beta[:, None])
-            anchor.addcmul_(gradient, 1 + gain * factors.of_change, value=-1)
-            anchor.addcmul_(momentum, gain, value=-factors.of_momentum)
+    spare = change  # all blocks are gathered into the two arguments, so the step needs no further memory
+    progress, momentum = sent.sub_(rows.take(anchors, spare)), rows.take(momenta, spare)
+    norms = vector_norm(progress, dim=1) * vector_norm(momentum, dim=1)
+    cosine = -progress.mul_(momentum).sum(1).div_(norms).nan_to_num_(0, 0, 0).mean()
+    gradient = torch.sub(rows.take(anchors, sent), rows.take(references, spare), out=sent)
+    with rows.changing(momenta, spare) as momentum:
+        momentum.mul_(kept[:, None]).addcmul_(gradient, 1 - beta[:, None])
+    move = gradient.mul_(1 + gain * factors.of_change).addcmul_(momentum, gain, value=factors.of_momentum)
+    with rows.changing(anchors, spare) as anchor:
+        anchor.sub_(move)
     rows.add(weights, anchor)
     return cosine
 

@@ -102,9 +102,13 @@ def encode_selection(
     if bucket.flat.is_cpu and form.has_kernels:
         return form, *form.encode_compiled(state, selection.blocks, _FED_BACK)
     rows = Rows(selection, bucket.flat.device)
-    weights, reference = (rows.take(flat).view(-1) for flat in state[:2])
-    with rows.changing(bucket.memory["error"]) as error:
-        return form, *form.encode(weights, reference, error.view(-1), _FED_BACK)
+    weights, references, errors = state
+    change = weights.new_empty(len(selection.blocks), BLOCK)
+    spare = None if rows.is_consecutive else torch.empty_like(change)
+    torch.sub(rows.take(weights, change), rows.take(references, spare), out=change)
+    with rows.changing(errors, spare) as error:
+        message = form.encode_in_operations(change.view(-1), error.view(-1), _FED_BACK)
+    return form, message, change.add_(rows.take(weights, spare)).view(-1)
 
 # %% ../../../nbs/distributed/streaming/stream.ipynb #135fd7ad
 class FragmentMean(Mean):
