@@ -43,6 +43,17 @@ def test_overlapped_diloco_converges_as_fast_with_two_bits():
     assert rounded[-1] < 1.1 * exact[-1] < exact[0] / 2
 
 
+def test_fine_ends_change_only_the_first_and_the_last_shard():
+    problem = Quadratics(3, dim=1536)
+    coarse, fine = (
+        iterates(RULE, problem.gradient, problem.start, "complete", 6, overlap=2, wire="int2", params=params, **KEYS)[
+            -1
+        ]
+        for params in ({}, {"fine_ends": True})
+    )
+    assert (coarse != fine).view(3, 12, -1).any(2).any(0).nonzero().flatten().tolist() == [0, 11]
+
+
 def test_a_momentum_that_follows_the_learning_rate_differs_only_once_that_falls():
     problem, rates = Quadratics(3, dim=12), [0.01] * 20 + [0.001] * 20
 

@@ -14,9 +14,9 @@ from itertools import product
 from pathlib import Path, PurePosixPath
 
 import tomli_w
-from traffic_arms import DEFAULT_AND_FREE_LINK, IN_GOSSIPS_TIME, SETTINGS, SLOW_OPPONENTS, TRIALS, Arm, Keys
+from traffic_arms import ANY_DEVICE, DEFAULT_AND_FREE_LINK, IN_GOSSIPS_TIME, SETTINGS, SLOW_OPPONENTS, TRIALS, Arm, Keys
 from traffic_gpt import compare_on_gpt
-from traffic_tuning import SEEDS, TUNING_SEED, finalists, search
+from traffic_tuning import SEEDS, TUNING_SEED, best_of, finalists, search, widen
 
 from rscd_nb.analysis.runs import Run, load_diverged
 from rscd_nb.analysis.study import RECORDS, by_experiment, experiment_of, load_both
@@ -87,9 +87,21 @@ def winner_cells(arms: list[Arm], known: dict[str, Run]) -> list[Keys]:
     return repeated
 
 
+def further_cells(arm: Arm, known: dict[str, Run]) -> tuple[list[Keys], list[Keys]]:
+    """The runs of the wider search, and once it has finished, those of its best setting and of twice its rate."""
+    if not (arm.has_second_rate and (first := chosen(arm, known))):
+        return [], []
+    loss_of = partial(tuning_loss, known)
+    tried, points = widen(arm, search(arm, loss_of)[0], loss_of)
+    best = best_of(tried)[0]
+    second = best | dict(lr=2 * best["lr"]) | arm.reduce_scatter | ANY_DEVICE
+    settings = [point for point in (best, second) if point not in first and len(tried) == arm.trials + len(points)]
+    return [cell(arm, point) for point in points], [cell(arm, point, EPOCHS, s) for point in settings for s in SEEDS]
+
+
 def stages(arms: list[Arm], known: dict[str, Run]) -> list[list[Keys]]:
     """A setting's tuning runs, the runs that are compared, and the winner's repetition, as far as they are known."""
-    cells = [cells_of(arm, known) for arm in arms]
+    cells = [part(arm, known) for part in (cells_of, further_cells) for arm in arms]
     tuning, compared = ([keys for parts in cells for keys in parts[stage]] for stage in (0, 1))
     return [tuning, compared, winner_cells(arms, known)]
 

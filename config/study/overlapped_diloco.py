@@ -31,6 +31,7 @@ class OverlappedDiLoCo(UpdateRule):
     merge: str = "after"
     warm_up: int = 0  # intervals, in which the outer step grows from the plain mean
     follows_lr: bool = False  # whether the momentum decays at least as fast as the learning rate
+    fine_ends: bool = False  # whether the first and the last shard of the model, with those layers, have eight bits
 
     def setup(self, x: Tensor) -> None:
         self.shared = x.clone()
@@ -51,9 +52,10 @@ class OverlappedDiLoCo(UpdateRule):
     def _fragment(self, flat: Tensor, number: int) -> Tensor:
         return flat.tensor_split(self.cfg.sync_every)[number]
 
-    def _quantize(self, value: Tensor, error: Tensor) -> Any:
-        """Return the message of `value + error`, and leave its rounding error in `error`."""
-        message = self.quantize(error.add_(value), self.cfg.wire)
+    def _quantize(self, number: int, shard: int, value: Tensor, error: Tensor) -> Any:
+        """Return the message of `value + error` for a fragment's shard, and leave its rounding error in `error`."""
+        is_end = number * self.world_size + shard in (0, self.cfg.sync_every * self.world_size - 1)
+        message = self.quantize(error.add_(value), "int8" if self.fine_ends and is_end else self.cfg.wire)
         error.sub_(message.decode())
         return message
 
@@ -62,7 +64,7 @@ class OverlappedDiLoCo(UpdateRule):
         sent = self._fragment(x, number).clone()
         changes = (self._fragment(self.shared, number) - sent).tensor_split(self.world_size)
         errors = self._fragment(self.error, number).tensor_split(self.world_size)
-        messages = dict(enumerate(map(self._quantize, changes, errors)))
+        messages = {k: self._quantize(number, k, *shard) for k, shard in enumerate(zip(changes, errors))}
         own = messages.pop(self.rank).decode()
         return {"number": number, "sent": sent, "own": own, "handle": self.start_exchange(messages)}
 
@@ -70,7 +72,7 @@ class OverlappedDiLoCo(UpdateRule):
         """Start sending the mean of this worker's shard to all others."""
         mean = sum(exchange["handle"].wait().values(), exchange["own"]) / self.world_size
         error = self._fragment(self.sum_error, exchange["number"]).tensor_split(self.world_size)[self.rank]
-        message = self._quantize(mean, error)
+        message = self._quantize(exchange["number"], self.rank, mean, error)
         return exchange | {"own": message.decode(), "handle": self.start_exchange(message)}
 
     def _outer_step(self) -> tuple[float, float]:

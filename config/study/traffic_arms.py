@@ -27,14 +27,23 @@ class Arm(NamedTuple):
     control_of: Arm | None = None  # whose best setting it takes, without trials of its own
     shares: dict[int, float] | None = None  # of the epochs, by interval
     also_compared: tuple[Keys, ...] = ()  # settings that get three seeds, whatever their loss in tuning
-    is_stable: Callable[[Keys], bool] = lambda point: True  # the search skips other settings
+    is_stable: Callable[[Keys], bool] = lambda point: True  # the first search skips other settings
+    rounds: int = 0  # of the wider search, each of which tries all neighbors of the best setting
+    further: tuple[Keys, ...] = ()  # distant settings that each of those rounds tries too
+    final: Keys = {}  # changed after tuning
+    has_second_rate: bool = False  # whether twice the best learning rate also gets three seeds
+
+    @property
+    def reduce_scatter(self) -> Keys:
+        """The keys with which a DiLoCo sends the bytes that it is charged for."""
+        return {"exchange": "reduce-scatter"} if self.keys.get("strategy") == "diloco" else {}
 
     def starting_from(self, best: Keys) -> Arm:
-        """This method for another task, with a DiLoCo's bytes those that it is charged for."""
-        scatters = {"exchange": "reduce-scatter"} if self.keys.get("strategy") == "diloco" else {}
-        return self._replace(keys=self.keys | scatters, first=self.first | best, special_case=None)
+        """This method for another task."""
+        return self._replace(keys=self.keys | self.reduce_scatter, first=self.first | best, special_case=None)
 
 
+ANY_DEVICE = dict(device="auto")  # a GPU if there is one; the other runs use the CPU
 LOW_MOMENTUM = dict(outer_momentum=0.3, outer_lr=0.7)  # in the long run, as long a step as local SGD's
 HIGH_MOMENTA = (dict(outer_momentum=0.8, outer_lr=0.7), dict(outer_momentum=0.9, outer_lr=0.5))
 
@@ -54,6 +63,7 @@ def averaging(name: str, machines: int, every: int, two_bits_every: int, streami
         probes=(two_bits | dict(fragments=min(4, two_bits_every)), *HIGH_MOMENTA),
         variants=(dict(overlap=0),),
         trials=streaming_trials,
+        has_second_rate=name == "eight_slow",
     )
     return [whole, streamed, local_sgd]
 
@@ -69,8 +79,15 @@ GOSSIP = dict(strategy="gossip", correct_noise=True)
 STREAM, SPARSE = GOSSIP | dict(overlap=2), dict(strategy="gossip", wire="sparse", overlap=2)
 OUTER = dict(lr=8e-3, outer_momentum=0.6, outer_lr=0.7)
 BY_SIZE = STREAM | dict(wire="int2", correct_noise=False)  # its outer step replaces the noise correction
-SLOW_DEFAULT = Arm("eight_slow_by_size", 8, BY_SIZE | dict(sync_every=9), dict(lr=16e-3))
-FAST_DEFAULT = Arm("eight_fast_by_size", 8, BY_SIZE | dict(sync_every=1, overlap=1), dict(lr=16e-3))
+SLOW_DEFAULT = Arm("eight_slow_by_size", 8, BY_SIZE | dict(sync_every=9), dict(lr=16e-3), has_second_rate=True)
+FAST_DEFAULT = Arm(
+    "eight_fast_by_size",
+    8,
+    BY_SIZE | dict(sync_every=2) | ANY_DEVICE,
+    dict(lr=16e-3),
+    variants=tuple(dict(lr=lr) for lr in (8e-3, 11e-3, 23e-3, 32e-3, 45e-3)),
+    trials=REFERENCE_TRIALS,
+)
 ONE_INTERVAL = dict(strategy="config/study/one_interval.py:OneInterval", wire="int2", sync_every=9)
 
 BLOCKING_BEST = dict(lr=16e-3, outer_momentum=0.8, outer_lr=0.7)  # of eight_slow_streaming_diloco
@@ -89,6 +106,9 @@ OPPONENTS = [
         probes=({"params.follows_lr": True}, {"params.warm_up": 15}),
         variants=({"params.merge": "after"}, KEEPS_PROGRESS),  # "after" is as published
         grids=MERGE_GRIDS,
+        rounds=2,
+        further=({"params.follows_lr": True}, {"params.warm_up": 15}, {"params.fine_ends": True}),
+        has_second_rate=True,
     ),
     Arm(
         "eight_slow_short_diloco",
@@ -114,6 +134,14 @@ OPPONENTS = [
         variants=(dict(topology="random-matching"),),  # as published
         grids=GRIDS | {"params.gamma": (0.2, 0.4, 0.7, 1.0)},
         is_stable=lambda point: point["outer_momentum"] < point["params.gamma"],  # the paper's condition
+        rounds=2,
+        further=(
+            dict(outer_momentum=0.8, outer_lr=0.7) | {"params.gamma": 0.4},
+            dict(outer_momentum=0.8, outer_lr=0.7) | {"params.gamma": 0.2},
+            dict(outer_momentum=0.9, outer_lr=0.5) | {"params.gamma": 0.2},
+            dict(topology="one-peer-exp"),
+        ),
+        has_second_rate=True,
     ),
     Arm(
         "eight_slow_eager_diloco",
@@ -142,6 +170,7 @@ OVERLAPPED_ELSEWHERE = [
         probes=(dict(wire="int2", sync_every=8),),
         variants=(KEEPS_PROGRESS,),
         grids=MERGE_GRIDS,
+        final=dict(sync_every=18) | ANY_DEVICE,
     ),
 ]
 NOLOCO = next(arm for arm in OPPONENTS if arm.name == "eight_slow_noloco")

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterator
 
-from traffic_arms import GRIDS, LOW_MOMENTUM, Arm, Keys
+from traffic_arms import ANY_DEVICE, GRIDS, LOW_MOMENTUM, Arm, Keys
 
 TUNING_SEED, SEEDS = 100, (101, 102, 103)
 BEFORE_PROBES, BEFORE_RESTART = 4, 8  # trials
@@ -66,10 +66,25 @@ def search(arm: Arm, loss_of: Callable[[Arm, Keys], float | None]) -> tuple[list
     return tried, points
 
 
+def widen(arm: Arm, tried: list[Trial], loss_of: Callable[[Arm, Keys], float | None]) -> tuple[list[Trial], list[Keys]]:
+    """Continue a finished search. Returns all finished trials, and the new settings until a round is unfinished."""
+    points: list[Keys] = []
+    for _ in range(arm.rounds):
+        best, earlier = best_of(tried)[0] | ANY_DEVICE, [point | ANY_DEVICE for point, _ in tried]
+        around = [point for key in ("lr", *arm.grids) for point in neighbors(arm, best, key)]
+        around += [point for change in arm.further if (point := best | change) not in around]
+        points += (untried := [point for point in around if point not in earlier])
+        finished = [(point, loss) for point in untried if (loss := loss_of(arm, point)) is not None]
+        tried = tried + finished
+        if len(finished) < len(untried):
+            break
+    return tried, points
+
+
 def finalists(arm: Arm, tried: list[Trial]) -> list[Keys]:
     """The settings that get three seeds. Short trainings may rank the intervals differently, so `shares` give two."""
     best = best_of(tried)[0]
     if not arm.shares:
-        return [best]
+        return [best | arm.final]
     points = [best, best_of([trial for trial in tried if trial[0]["sync_every"] != best["sync_every"]])[0]]
     return points + [point for point in arm.also_compared if point not in points]
