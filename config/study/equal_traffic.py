@@ -14,9 +14,9 @@ from itertools import product
 from pathlib import Path, PurePosixPath
 
 import tomli_w
-from traffic_arms import ANY_DEVICE, DEFAULT_AND_FREE_LINK, IN_GOSSIPS_TIME, SETTINGS, SLOW_OPPONENTS, TRIALS, Arm, Keys
+from traffic_arms import DEFAULT_AND_FREE_LINK, IN_GOSSIPS_TIME, SETTINGS, SLOW_OPPONENTS, TRIALS, Arm, Keys
 from traffic_gpt import compare_on_gpt
-from traffic_tuning import SEEDS, TUNING_SEED, best_of, finalists, search, widen
+from traffic_tuning import SEEDS, TUNING_SEED, best_of, finalists, search, second_rate, widen
 
 from rscd_nb.analysis.runs import Run, load_diverged
 from rscd_nb.analysis.study import RECORDS, by_experiment, experiment_of, load_both
@@ -93,9 +93,8 @@ def further_cells(arm: Arm, known: dict[str, Run]) -> tuple[list[Keys], list[Key
         return [], []
     loss_of = partial(tuning_loss, known)
     tried, points = widen(arm, search(arm, loss_of)[0], loss_of)
-    best = best_of(tried)[0]
-    second = best | dict(lr=2 * best["lr"]) | arm.reduce_scatter | ANY_DEVICE
-    settings = [point for point in (best, second) if point not in first and len(tried) == arm.trials + len(points)]
+    is_finished = len(tried) == arm.trials + len(points)
+    settings = [point for point in (best_of(tried)[0], *second_rate(arm, tried)) if is_finished and point not in first]
     return [cell(arm, point) for point in points], [cell(arm, point, EPOCHS, s) for point in settings for s in SEEDS]
 
 

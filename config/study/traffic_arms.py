@@ -31,7 +31,7 @@ class Arm(NamedTuple):
     rounds: int = 0  # of the wider search, each of which tries all neighbors of the best setting
     further: tuple[Keys, ...] = ()  # distant settings that each of those rounds tries too
     final: Keys = {}  # changed after tuning
-    has_second_rate: bool = False  # whether twice the best learning rate also gets three seeds
+    has_second_rate: bool = False  # whether twice the best learning rate gets three seeds if it is nearly as good
 
     @property
     def reduce_scatter(self) -> Keys:

@@ -6,6 +6,7 @@ from traffic_arms import ANY_DEVICE, GRIDS, LOW_MOMENTUM, Arm, Keys
 
 TUNING_SEED, SEEDS = 100, (101, 102, 103)
 BEFORE_PROBES, BEFORE_RESTART = 4, 8  # trials
+CHANCE = 0.03  # a difference in loss that one tuning run does not resolve
 Trial = tuple[Keys, float]  # the tuned keys, and the held-out loss
 
 
@@ -79,6 +80,14 @@ def widen(arm: Arm, tried: list[Trial], loss_of: Callable[[Arm, Keys], float | N
         if len(finished) < len(untried):
             break
     return tried, points
+
+
+def second_rate(arm: Arm, tried: list[Trial]) -> list[Keys]:
+    """The best setting at twice its learning rate, unless tuning has shown that to be worse."""
+    best, least = best_of(tried)
+    second = best | dict(lr=2 * best["lr"]) | ANY_DEVICE
+    is_worse = any(point | ANY_DEVICE == second and loss > least + CHANCE for point, loss in tried)
+    return [] if is_worse else [second | arm.reduce_scatter]
 
 
 def finalists(arm: Arm, tried: list[Trial]) -> list[Keys]:
