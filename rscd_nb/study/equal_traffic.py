@@ -7,6 +7,7 @@ __all__ = []
 
 # %% ../../nbs/study/equal_traffic.ipynb #5fdd42dd
 import math
+from operator import eq
 from statistics import fmean
 from typing import NamedTuple
 
@@ -84,7 +85,7 @@ def arm_of(run: Run) -> tuple[Budget | None, str | None]:
 
 # %% ../../nbs/study/equal_traffic.ipynb #a91e3dca
 SEEDS = 3
-_VARIED = "exchange", "lr", "outer_lr", "outer_momentum"  # among the trainings of a method
+_VARIED = "exchange", "lr", "outer_lr", "outer_momentum", "topology", "params"  # among the trainings of a method
 
 
 def _training(run: Run) -> tuple:
@@ -95,11 +96,15 @@ def _preference(seeds: list[Run]) -> tuple[bool, float]:
     return seeds[0].rule["exchange"] == "reduce-scatter", -fmean(run.record["final"]["val_loss"] for run in seeds)
 
 
+def _trainings(runs: list[Run]) -> list[list[Run]]:
+    scored = [run for run in runs if run.setting.data == "cifar10_held_out" and "test" in run.record]
+    return [seeds for seeds in grouped(scored, _training) if len(seeds) >= SEEDS]
+
+
 def scored_trainings(runs: list[Run]) -> list[list[Run]]:  # the seeds of each
     "The training that counts for each arm, and those of all lengths for one machine."
-    scored = [run for run in runs if run.setting.data == "cifar10_held_out" and "test" in run.record]
-    trainings, chosen = grouped(scored, _training), {}
-    for seeds in sorted((seeds for seeds in trainings if len(seeds) >= SEEDS), key=_preference):
+    chosen = {}
+    for seeds in sorted(_trainings(runs), key=_preference):
         record = seeds[0].record
         chosen[record["arm"], record["steps"] if record["arm"] == "one_machine" else None] = seeds
     return [*chosen.values()]
@@ -117,6 +122,14 @@ def traffic_scores(
             training = setting, method, seeds[0].setting.workers, step_ends(seeds[0], mbit)[-1]
             rows += [(*training, run.seed, run.record["test"]["top1"]) for run in seeds]
     return pd.DataFrame(rows, columns=["setting", "method", "machines", "seconds", "seed", "top1"])
+
+# %% ../../nbs/study/equal_traffic.ipynb #d804f798
+def lead_over_control(runs: list[Run], arm: str, control: str) -> pd.Series:  # by seed
+    "The test accuracy of an arm minus that of its control, with the arm's settings that are nearest to the control's."
+    own, (other,) = ([seeds for seeds in _trainings(runs) if seeds[0].record["arm"] == name] for name in (arm, control))
+    nearest = max(own, key=lambda seeds: sum(map(eq, _training(seeds[0]), _training(other[0]))))
+    first, second = (pd.Series({run.seed: run.record["test"]["top1"] for run in seeds}) for seeds in (nearest, other))
+    return first - second
 
 # %% ../../nbs/study/equal_traffic.ipynb #f2c69989
 def _rows_in(scores: pd.DataFrame, budget: Budget) -> pd.DataFrame:

@@ -19,12 +19,11 @@ from rscd_nb.study.equal_traffic import (
     BLOCKING,
     BUDGETS,
     FIXED_STEP,
-    FP32_NOLOCO,
     FREE,
-    NOLOCO,
     ONE_INTERVAL,
     OVERLAPPED,
     charges,
+    lead_over_control,
     seconds_in,
     top1_in,
     traffic_scores,
@@ -138,18 +137,19 @@ def times_as_fast(scores: pd.DataFrame, setting: str) -> str:
 def _traffic_findings(runs: list[Run]) -> Numbers:
     scores, slow = traffic_scores(runs), BUDGETS["eight_slow"]
     on_slow, fast = top1_in(scores, slow), seconds_in(scores, BUDGETS["eight_fast"])
+    by_size = lead_over_control(runs, "eight_slow_by_size", "eight_slow_one_interval")
     delayed = charges(runs).set_index(["setting", "method"])["delayed"]
     return {
         "slow_faster": times_as_fast(scores, "eight_slow"),
         "fast_faster": times_as_fast(scores, "eight_fast"),
         "fast_overlapped_faster": f"{fast[STREAM] / fast[OVERLAPPED]:.1f}",
-        "noloco_fp32": points(*interval(on_slow[FP32_NOLOCO] - on_slow[NOLOCO])),
+        "noloco_fp32": points(*interval(-lead_over_control(runs, "eight_slow_noloco", "eight_slow_fp32_noloco"))),
         "two_faster": times_as_fast(scores, "two_slow"),
         "delayed_faster": f"{delayed[slow.name, BLOCKING] / delayed[slow.name, STREAM]:.1f}",
         "slow_difference": points(*interval(on_slow[STREAM] - on_slow[BLOCKING])),
         "overlapped_difference": points(*interval(on_slow[STREAM] - on_slow[OVERLAPPED])),
         "step_gain": _size(on_slow[ONE_INTERVAL] - on_slow[FIXED_STEP]),
-        "intervals_difference": points(*interval(on_slow[STREAM] - on_slow[ONE_INTERVAL])),
+        "intervals_difference": points(*interval(by_size)),
     }
 
 # %% ../../nbs/study/results_numbers.ipynb #ef6eb38f
