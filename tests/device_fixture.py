@@ -1,4 +1,4 @@
-"""Runs functions on workers that compute on the CPU, on the mock GPU, or on real GPUs with NCCL. Workers may share a GPU."""
+"""Runs functions on workers that compute on the CPU, on the mock GPU, or on real GPUs with NCCL."""
 
 import faulthandler
 import gc
@@ -38,22 +38,20 @@ def gpus() -> int:
         return pool.submit(torch.cuda.device_count).result()
 
 
-def why_unavailable(kind: str) -> str:
-    """Empty if workers can run on this kind of device: cpu, pretend or cuda."""
-    if kind == "cuda" and not gpus():
-        return "torch sees no GPU"
+def why_unavailable(kind: str, workers: int = 2) -> str:
+    """Empty if so many workers can run on this kind of device: cpu, pretend or cuda."""
+    if kind == "cuda" and gpus() < workers:
+        return f"NCCL needs {workers} GPUs, and torch sees {gpus()}"
     return pretend_gpu.why_unavailable() if kind == "pretend" else ""
 
 
-def _open(kind: str, rank: int, workers: int) -> tuple[torch.device, str]:
+def _open(kind: str, rank: int) -> tuple[torch.device, str]:
     """A worker's device and backend. Like many scripts, it never calls `set_device`."""
     if kind == "pretend":
         return pretend_gpu.install(), pretend_nccl.install()
     if kind == "cuda":
         torch.backends.cudnn.allow_tf32 = False  # its rounding is coarser than the CPU's
-        if gpus() < workers:  # NCCL refuses two ranks on one GPU, unless it takes them for different hosts
-            os.environ["NCCL_HOSTID"] = f"worker{rank}"
-        return torch.device("cuda", rank % gpus()), "nccl"
+        return torch.device("cuda", rank), "nccl"
     os.environ["CUDA_VISIBLE_DEVICES"] = ""
     return torch.device("cpu"), "gloo"
 
@@ -77,7 +75,7 @@ def _work(kind: str, rank: int, workers: int, each: int, cases: dict[str, Case],
     patch.object(Link, "suits_nccl", True).start()  # whatever the load on this machine
     name = "the set-up"
     try:
-        device, backend = _open(kind, rank, workers)
+        device, backend = _open(kind, rank)
         store, timeout = dist.FileStore(str(folder / "store"), workers), timedelta(seconds=TIMEOUT)
         gpu = device if connects_eagerly(backend) else None  # workers of two mock machines have the same LOCAL_RANK
         dist.init_process_group(backend, store=store, rank=rank, world_size=workers, timeout=timeout, device_id=gpu)

@@ -162,7 +162,7 @@ class Methods(unittest.TestCase):
 
     @classmethod
     def setUpClass(cls) -> None:
-        if why := why_unavailable(cls.kind):
+        if why := why_unavailable(cls.kind, cls.workers):
             raise unittest.SkipTest(why)
         cases = {f"{name}: {v}": partial(train, name, v) for name, variants in cls.variants.items() for v in variants}
         cls.on_cpu, cls.on_device = (Results(kind, cases, cls.workers, cls.each) for kind in ("cpu", cls.kind))

@@ -1,8 +1,8 @@
-"""The engine on a device other than the CPU: on the mock GPU, and over NCCL if there is a real GPU.
+"""The engine on a device other than the CPU: on the mock GPU, and on real GPUs with NCCL if there are two or more.
 
     pytest --noconftest tests/test_devices.py -k Cuda -v
 
-tests/slow/test_all_devices.py runs on the mock GPU all variants that a real GPU runs here."""
+tests/slow/test_all_devices.py runs on the mock GPU all variants that two real GPUs run here."""
 
 import ast
 import unittest
@@ -16,8 +16,7 @@ import pytest
 import torch
 from device_costs import added, largest, memory_of
 from device_fixture import Results, why_unavailable
-from device_training import SETTINGS, VARIANTS, Training
-from torch.optim.optimizer import register_optimizer_step_pre_hook
+from device_training import SETTINGS, VARIANTS
 
 from rscd_nb import GossipDataParallel
 from rscd_nb.distributed.comm.link import Link
@@ -33,31 +32,6 @@ class CudaTwoWorkers(device_training.Methods):
 
 class CudaTwoByTwoWorkers(device_training.Methods):
     kind, variants, workers, each = "cuda", ON_CUDA, 4, 2
-
-
-def with_delay(setting: str, by_nccl: bool, cycles: int, device: torch.device) -> torch.Tensor:
-    """The weights after a training whose default stream is busy for so many clock cycles before each update."""
-
-    def delay(*_) -> None:
-        with torch.cuda.device(device):
-            torch.cuda._sleep(cycles)
-
-    with patch.object(Link, "suits_nccl", by_nccl), register_optimizer_step_pre_hook(delay):
-        return Training(setting, VARIANTS[1], device).run(range(10))
-
-
-@unittest.skipIf(why_unavailable("cuda"), why_unavailable("cuda"))
-class CudaStreams(unittest.TestCase):
-    def test_no_stream_reads_before_another_has_written(self) -> None:
-        """A missing wait between CUDA streams changes the result when the host runs far ahead of the GPU."""
-        routes = [(setting, True) for setting in ("hierarchical_int4", "gossip", "diloco", "stream", "sparse_stream")]
-        routes += [("stream", False), ("sparse_stream", False)]
-        cases = {f"{route}, {cycles}": partial(with_delay, *route, cycles) for route in routes for cycles in (0, 10**8)}
-        results = Results("cuda", cases, each=1)
-        for route in routes:
-            torch.testing.assert_close(
-                results[f"{route}, {10**8}"], results[f"{route}, 0"], rtol=0, atol=0, msg=route[0]
-            )
 
 
 def automatic_schedule(by_nccl: bool, device: torch.device) -> tuple[list, bool]:

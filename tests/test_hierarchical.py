@@ -153,7 +153,7 @@ MIXED = {f"mixed {how}": partial(mixed_dtypes, how) for how in ("static_graph", 
 
 @cache
 def results(kind: str) -> Results:
-    if why := why_unavailable(kind):
+    if why := why_unavailable(kind, workers=4):
         raise unittest.SkipTest(why)
     return Results(kind, CASES | MIXED | (COUNTED if kind == "pretend" else {}), workers=4, each=2)
 

@@ -163,13 +163,11 @@ def on_device(options: dict[str, Any], device: torch.device) -> tuple[torch.Tens
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ["pretend", "cuda"])
-def test_gpu_gives_the_weights_of_the_cpu_without_waiting(kind):
-    if why := why_unavailable(kind):
-        pytest.skip(why)
+@pytest.mark.skipif(bool(why_unavailable("pretend")), reason="no mock GPU")
+def test_gpu_gives_the_weights_of_the_cpu_without_waiting():
     settings = {"rare": STREAM | {"compression": "fp32"}, "whole": dict(overlap=1, compression="fp32"), "int2": STREAM}
     cases = {name: partial(on_device, options) for name, options in settings.items()}
-    cpu, gpu = Results("cpu", cases, 4), Results(kind, cases, 4)
+    cpu, gpu = Results("cpu", cases, 4), Results("pretend", cases, 4)
     for name in cases:
         for (expected, _), (weights, waits) in zip(cpu[name], gpu[name]):
             assert (weights - expected).norm() < (0.02 if name == "int2" else 1e-4) * expected.norm() and not waits

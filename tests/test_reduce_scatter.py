@@ -95,7 +95,7 @@ def all_to_all(sizes, device):
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["pretend", "cuda"])
 def test_shards_leave_in_one_nccl_group(kind):
-    if reason := why_unavailable(kind):
+    if reason := why_unavailable(kind, 4):
         pytest.skip(reason)
     cases = {"workers": partial(all_to_all, (1, 1, 1, 1)), "machines": partial(all_to_all, (2, 1, 1))}
     results = Results(kind, cases, 4)

@@ -49,7 +49,7 @@ def send_int16(device: torch.device) -> str:
 
 @pytest.mark.parametrize("kind", ["cpu", "pretend", "cuda"])
 def test_every_dtype_arrives(kind: str) -> None:
-    if reason := why_unavailable(kind):
+    if reason := why_unavailable(kind, WORKERS):
         pytest.skip(reason)
     results = Results(kind, {"all": exchange_all} | ({"raw": send_int16} if kind == "pretend" else {}), WORKERS)
     for pairs in results["all"]:

@@ -18,7 +18,7 @@ class MoreGraphs(quick.OnRandomGraphs):
     seeds = range(len(RULES), 5 * len(RULES))
 
 
-@unittest.skipIf(why_unavailable("cuda"), why_unavailable("cuda"))
+@unittest.skipIf(why_unavailable("cuda", WORKERS), why_unavailable("cuda", WORKERS))
 class OnGpus(quick.OnRandomGraphs):
     kind, atol = "cuda", 1e-3
 

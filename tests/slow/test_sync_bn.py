@@ -165,7 +165,7 @@ def test_mixed_precision():
 
 @pytest.mark.parametrize("kind", ["pretend", "cuda"])
 def test_on_gpus(kind):
-    if why := why_unavailable(kind):
+    if why := why_unavailable(kind, 4):
         pytest.skip(why)
     names = "all", "corrected gossip", "corrected hierarchical", "workers"
     found = Results(kind, {name: partial(train, name, None) for name in names}, 4)
@@ -208,7 +208,7 @@ def script_of_the_manual(device):
 
 @pytest.mark.parametrize("kind", ["pretend", "cuda"])
 def test_script_with_a_group_for_each_machine(kind):
-    if why := why_unavailable(kind):
+    if why := why_unavailable(kind, 4):
         pytest.skip(why)
     logits, weights, launches = zip(*Results(kind, {"script": script_of_the_manual}, 4, each=2)["script"])
     expected = torch.cat([network()(batch(0, machine)[0]) for machine in ((0, 1), (2, 3))])
