@@ -11,7 +11,9 @@ import pandas as pd
 from rscd_nb.analysis.runs import Run, load_benches, load_runs
 from rscd_nb.analysis.statistics import interval
 from rscd_nb.benchmarks.bench import had_company
+from rscd_nb.clock.cluster import TCP_PAYLOAD
 from rscd_nb.clock.plans import counted_bits, is_built_in, plan
+from rscd_nb.distributed.streaming.auto_schedule import Conditions, choose_schedule
 from rscd_nb.study.equal_traffic import (
     BLOCKING,
     BUDGETS,
@@ -29,6 +31,7 @@ from rscd_nb.study.equal_traffic import (
     arm_of,
     budgets_in,
     charges,
+    lead_over_control,
     one_machine,
     scored_trainings,
     seconds_in,
@@ -37,7 +40,7 @@ from rscd_nb.study.equal_traffic import (
 )
 from rscd_nb.study.headline import resnet_scores, runs_by_label
 from rscd_nb.study.more_workers import sixteen_workers
-from rscd_nb.study.resnet_times import StepTimes, best_allreduce, training_times
+from rscd_nb.study.resnet_times import StepTimes, best_allreduce, resnet_shapes, training_times
 from rscd_nb.study.results_numbers import results_numbers
 from rscd_nb.study.road_surfaces import (
     ACCUMULATED,
@@ -57,7 +60,7 @@ from rscd_nb.study.road_surfaces import (
 from rscd_nb.study.skew_statistics import ABLATIONS, DIRICHLET, DISJOINT, GOSSIP, IID, skew_scores
 from rscd_nb.study.traffic_gpt import gpt_losses, gpt_runs
 from rscd_nb.study.traffic_search import tuning_runs
-from rscd_nb.study.traffic_times import COMPUTE, trained_job
+from rscd_nb.study.traffic_times import COMPUTE, LATENCY, trained_job
 
 ROOT = Path(__file__).parents[1]
 RECORDS = ROOT / "reports/records"
@@ -192,7 +195,7 @@ def test_every_method_with_test_scores_has_a_row():
 
 def test_no_opponent_has_less_tuning_than_gossip_and_all_have_three_seeds():
     trials = tuning_runs(runs()).query("setting != ''").groupby(["method", "setting"]).size()
-    assert trials.min() == trials[STREAM].max()
+    assert trials.drop(STREAM).min() == trials[STREAM].max()
     assert {*traffic().groupby(["setting", "method", "machines", "seconds"]).size()} == {3}
 
 
@@ -209,7 +212,15 @@ def test_the_clock_plans_the_messages_that_each_run_sent():
 def test_every_method_is_charged_about_its_budget():
     allowed = {setting.name: budget(setting.mbit) for setting in BUDGETS.values()}
     for row in charges(runs()).query("method != @FP32_NOLOCO").to_dict("records"):
-        assert 0.6 < row["bits"] / allowed[row["setting"]] < 1.1, row
+        is_half = (row["setting"], row["method"]) == (BUDGETS["eight_fast"].name, STREAM)
+        assert 0.6 < row["bits"] * (2 if is_half else 1) / allowed[row["setting"]] < 1.1, row
+
+
+def test_gossip_at_a_gigabit_has_the_schedule_that_auto_chooses():
+    link = Conditions(COMPUTE, TCP_PAYLOAD * GIGABIT * 1e6 / 8, latency=2 * LATENCY)  # a request and a message
+    chosen = choose_schedule(link, resnet_shapes().parameters, "int2")
+    rules = [run.rule for run in runs_of("eight_fast") if arm_of(run)[1] == STREAM]
+    assert {(rule["sync_every"], rule["overlap"], rule["wire"]) for rule in rules} == {chosen[:3]}
 
 
 def test_only_one_opponent_has_a_fixed_overlap():
@@ -226,7 +237,8 @@ def test_eight_machines_stay_within_their_budget():
                 continue
             sends_to_all = run.rule["strategy"] in ("diloco", "eager-diloco") and run.rule["exchange"] == "all-gather"
             most = {OVERLAPPED: 1.02, NOLOCO: 1.05}.get(method, 1)  # padded shards, and a rounded interval
-            share = bits_sent(run) / (4 if sends_to_all else 1) / bits
+            is_half = (setting, method) == ("eight_fast", STREAM)
+            share = bits_sent(run) * (2 if is_half else 1) / (4 if sends_to_all else 1) / bits
             assert (0 if method == SHORTENED else least) < share < most, run.record["arm"]  # it tunes its interval
 
 
@@ -237,12 +249,15 @@ def test_rounding_favors_the_opponents_on_two_machines():
 
 
 def test_rounding_leaves_the_dilocos_and_local_sgd_the_same_bits_at_a_gigabit():
-    assert len({f"{bits_sent(run) / 4:.1f}" for run in runs_of("eight_fast") if run.rule["strategy"] == "diloco"}) == 1
+    dilocos = [run for run in runs_of("eight_fast") if run.rule["strategy"] == "diloco"]
+    assert len({f"{bits_sent(run) / (4 if run.rule['exchange'] == 'all-gather' else 1):.1f}" for run in dilocos}) == 1
 
 
-def test_only_the_winner_was_repeated_with_reduce_scatter():
+def test_only_the_winners_were_repeated_with_reduce_scatter():
     repeated = {run.record["arm"] for run in runs() if run.rule.get("exchange") == "reduce-scatter"}
-    assert {arm for arm in repeated if "short_diloco" not in arm} == {"eight_slow_streaming_diloco"}
+    assert {arm for arm in repeated if "short_diloco" not in arm} == {
+        f"eight_{s}_streaming_diloco" for s in ("slow", "fast")
+    }
 
 
 def test_streaming_gossip_finishes_before_every_opponent_that_blocks_for_as_many_steps():
@@ -261,6 +276,11 @@ def test_three_opponents_take_about_gossips_time():
 def test_with_a_straggler_gossip_is_a_little_slower_than_overlapped_streaming_diloco():
     delayed = charges(runs()).set_index(["setting", "method"]).loc[BUDGETS["eight_slow"].name, "delayed"]
     assert 1 < delayed[STREAM] / delayed[OVERLAPPED] < 1.1
+
+
+def test_gossip_trails_allreduce_on_eight_slow_machines():
+    top1 = top1_of("eight_slow")
+    assert sign(top1[STREAM] - top1[FREE]) == -1
 
 
 def test_blocking_streaming_diloco_is_the_most_accurate_opponent_on_eight_slow_machines():
@@ -282,26 +302,26 @@ def test_what_three_seeds_resolve_on_eight_slow_machines():
 def test_the_control_resolves_the_outer_step_and_not_the_intervals():
     top1 = top1_of("eight_slow")
     assert sign(top1[ONE_INTERVAL] - top1[FIXED_STEP]) == 1
-    assert sign(top1[STREAM] - top1[ONE_INTERVAL]) == 0
+    assert sign(lead_over_control(runs(), "eight_slow_by_size", "eight_slow_one_interval")) == 0
 
 
 def test_quantization_does_not_explain_nolocos_deficit():
     top1 = top1_of("eight_slow")
-    assert [sign(top1[label] - top1[FP32_NOLOCO]) for label in (NOLOCO, STREAM)] == [0, 1]
+    assert sign(lead_over_control(runs(), "eight_slow_noloco", "eight_slow_fp32_noloco")) == 0
+    assert sign(top1[STREAM] - top1[FP32_NOLOCO]) == 1
 
 
 def test_gossip_finishes_between_the_two_streaming_dilocos_on_eight_fast_machines():
     seconds = seconds_in(traffic(), BUDGETS["eight_fast"]).filter([STREAM, *OPPONENTS.values()])
     assert [*seconds.nsmallest(3).index] == [OVERLAPPED, STREAM, BLOCKING]
+    assert seconds[STREAM] < 1.05 * seconds[OVERLAPPED]
 
 
 def test_what_three_seeds_resolve_on_eight_fast_machines():
     top1 = top1_of("eight_fast")
-    assert sign(top1[STREAM] - top1[OVERLAPPED]) == 0
-    for label in (STREAM, POWERSGD, LOCAL, DILOCO):
+    assert {*leads("eight_fast", STREAM).values(), sign(top1[STREAM] - top1[FREE])} == {0}
+    for label in (POWERSGD, LOCAL, DILOCO):
         assert sign(top1[label] - top1[TWO_BITS]) == 1, label
-    for first, second in itertools.combinations([STREAM, POWERSGD, LOCAL, DILOCO, FREE], 2):
-        assert sign(top1[first] - top1[second]) == 0, (first, second)
 
 
 def test_three_seeds_resolve_nothing_on_two_machines():

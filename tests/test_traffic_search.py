@@ -21,9 +21,8 @@ def test_sweeps_follow_the_search(tmp_path, monkeypatch):
     known = script["by_experiment"](script["load_both"](tmp_path)[0])
     tuning, compared = [], []
     for arms in script["SETTINGS"].values():
-        cells = {arm.name: sum(script["cells_of"](arm, known), []) for arm in arms}
-        finished = [arm for arm in arms if all(script["run_of"](keys, known) for keys in cells[arm.name])]
-        tried, best, repeated = script["stages"](finished, known)
+        stages = script["stages"](arms, known)
+        tried, best, repeated = ([keys for keys in cells if script["run_of"](keys, known)] for cells in stages)
         tuning += tried
         compared += best + repeated
     for name, cells in {"equal_traffic_tuning": tuning, "equal_traffic": compared}.items():
@@ -46,6 +45,31 @@ def test_every_search_ends_whatever_the_losses(monkeypatch):
             tuning, compared = script.cells_of(arm, seed)
             assert len({str(keys) for keys in tuning}) == arm.trials and compared
             assert arm.control_of or math.isfinite(script.tuning_loss(seed, arm, script.chosen(arm, seed)[0]))
+
+
+def test_a_wider_search_moves_to_the_best_neighbor_and_tries_nothing_twice(monkeypatch):
+    monkeypatch.syspath_prepend(STUDY)
+    from traffic_arms import Arm
+    from traffic_tuning import best_of, widen
+
+    def loss_of(_, point):
+        return abs(math.log2(point["lr"] / 4)) + point.get("far", 0)
+
+    arm, tried = Arm("method", 8, {}, {}, grids={}, rounds=2, further=({"far": 5},)), [({"lr": 1}, 2), ({"lr": 0.5}, 3)]
+    finished, points = widen(arm, tried, loss_of)
+    assert [(point["lr"], "far" in point) for point in points] == [(2, False), (1, True), (4, False), (2, True)]
+    assert best_of(finished)[0]["lr"] == 4
+    unfinished = widen(arm, tried, lambda arm, point: None if "far" in point else loss_of(arm, point))
+    assert unfinished[1] == points[:2]
+
+
+def test_twice_the_best_rate_is_trained_unless_it_was_clearly_worse(monkeypatch):
+    monkeypatch.syspath_prepend(STUDY)
+    from traffic_arms import Arm
+    from traffic_tuning import second_rate
+
+    for others, rates in [([], [2]), ([({"lr": 2}, 1.02)], [2]), ([({"lr": 2}, 1.04)], [])]:
+        assert [point["lr"] for point in second_rate(Arm("method", 8, {}, {}), [({"lr": 1}, 1.0), *others])] == rates
 
 
 def test_the_gpt_meets_the_two_best_opponents(tmp_path, monkeypatch):

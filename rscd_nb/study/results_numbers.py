@@ -128,21 +128,23 @@ def _traffic_protocol(runs: list[Run]) -> Numbers:
     }
 
 
-def times_as_fast(scores: pd.DataFrame, setting: str) -> str:
-    "The speed of streaming gossip in a setting, as a multiple of blocking Streaming DiLoCo's."
+def times_as_fast(scores: pd.DataFrame, setting: str, opponent: str = BLOCKING) -> str:
+    "The speed of streaming gossip in a setting, as a multiple of an opponent's."
     seconds = seconds_in(scores, BUDGETS[setting])
-    return f"{seconds[BLOCKING] / seconds[STREAM]:.1f}"
+    return f"{seconds[opponent] / seconds[STREAM]:.1f}"
 
 
 def _traffic_findings(runs: list[Run]) -> Numbers:
     scores, slow = traffic_scores(runs), BUDGETS["eight_slow"]
-    on_slow, fast = top1_in(scores, slow), seconds_in(scores, BUDGETS["eight_fast"])
+    on_slow = top1_in(scores, slow)
     by_size = lead_over_control(runs, "eight_slow_by_size", "eight_slow_one_interval")
     delayed = charges(runs).set_index(["setting", "method"])["delayed"]
     return {
         "slow_faster": times_as_fast(scores, "eight_slow"),
         "fast_faster": times_as_fast(scores, "eight_fast"),
-        "fast_overlapped_faster": f"{fast[STREAM] / fast[OVERLAPPED]:.1f}",
+        "than_ddp": times_as_fast(scores, "eight_slow", ACCUMULATED),
+        "over_ddp": _size(on_slow[STREAM] - on_slow[ACCUMULATED]),
+        "under_free": _size(on_slow[FREE] - on_slow[STREAM]),
         "noloco_fp32": points(*interval(-lead_over_control(runs, "eight_slow_noloco", "eight_slow_fp32_noloco"))),
         "two_faster": times_as_fast(scores, "two_slow"),
         "delayed_faster": f"{delayed[slow.name, BLOCKING] / delayed[slow.name, STREAM]:.1f}",
