@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 from torch.nn.modules.conv import _ConvNd
 
-from rscd_nb.distributed.compression import BLOCK, WIRES, Quantized, Wire, WireSettings, chunks, encode_change, lay_out
+from rscd_nb.distributed.compression import BLOCK, WIRES, Quantized, WireSettings, chunks, encode_change, lay_out
 from rscd_nb.distributed.replica.schedule import STREAM_BITS
 from rscd_nb.distributed.streaming.adaptive_step import adaptive_step_on_cpu
 from rscd_nb.distributed.streaming.sparse_format import add_sparse
