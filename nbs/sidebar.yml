@@ -192,6 +192,7 @@ website:
           - algorithms/rule_usage.ipynb
           - algorithms/optimizer_probes.ipynb
           - algorithms/sync_batchnorm.ipynb
+          - algorithms/batchnorm_operator.ipynb
           - algorithms/shared_statistics.ipynb
       - section: Training strategies
         contents:
@@ -204,6 +205,7 @@ website:
           - algorithms/diloco.ipynb
           - algorithms/registry.ipynb
           - algorithms/warm_up.ipynb
+          - algorithms/compilation.ipynb
           - algorithms/reference.ipynb
           - algorithms/simulate.ipynb
       - section: Training

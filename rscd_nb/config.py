@@ -173,7 +173,7 @@ class DataConfig(_Half):
         return {"iid": "IID", "dirichlet": f"Dirichlet({self.alpha:g})", "classes": f"{self.classes_per_worker} class{'es' * (self.classes_per_worker > 1)} per worker"}[self.partition]
 
 # %% ../nbs/01_config.ipynb #1c3f8953
-LATER = {"padding": 0, "simulate": 0, "width": 32, "depth": 1, "norm": "batch", "second_moment": "local", "scale_lr": "none", "outer_lr": 0.7, "outer_momentum": 0.9, "fragments": 1, "overlap": 0, "order": "awc", "rounds_per_step": 1, "full_sync_steps": 0, "logit_adjustment": 0.0, "fix_bn": None, "first_moment": "local", "weights": None, "between": "workers", "save_minutes": 0, "shares": "speed", "correct_noise": False, "reshuffle": False, "loss": "cross-entropy", "params": {}, "flip": True, "worker_images": 2000, "sync_bn": None, "weight_by_shard": False, "exchange": "all-gather"}  # newer fields, with the value that older runs had: those keep their names
+LATER = {"padding": 0, "simulate": 0, "width": 32, "depth": 1, "norm": "batch", "second_moment": "local", "scale_lr": "none", "outer_lr": 0.7, "outer_momentum": 0.9, "fragments": 1, "overlap": 0, "order": "awc", "rounds_per_step": 1, "full_sync_steps": 0, "logit_adjustment": 0.0, "fix_bn": None, "first_moment": "local", "weights": None, "between": "workers", "save_minutes": 0, "shares": "speed", "correct_noise": False, "reshuffle": False, "loss": "cross-entropy", "params": {}, "flip": True, "worker_images": 2000, "sync_bn": None, "weight_by_shard": False, "exchange": "all-gather", "compile": False}  # newer fields, with the value that older runs had: those keep their names
 SHARED = ("shared", "sketched")  # values of `second_moment` that workers average
 _GENERAL_GRAPHS = ("static-ring", "torus", "star", "binary-tree", "directed-exp")  # gossip on them is an update rule
 _OUTER_STEP = ("outer_lr", "outer_momentum")
@@ -244,6 +244,7 @@ class TrainConfig(_Half):
     accumulate: int = Field(1, ge=1, description="Micro-batches per step.")
     clip_norm: float | None = Field(None, gt=0, description="Maximum total norm of a worker's gradient.")
     precision: Literal["fp32", "bf16", "fp16"] = Field("fp32", description="bf16 and fp16 use autocast with fp32 weights, fp16 also loss scaling. On GPUs, fp32 convolutions use TF32.")
+    compile: bool = Field(False, description="Compile the model's training passes with torch.compile, which needs a C++ compiler. Validation stays in eager mode.")
     device: Literal["auto", "cpu", "cuda"] = Field("auto", description="auto uses a GPU if available.")
     timeout: int = Field(600, ge=4, description="Seconds until an unresponsive worker ends the run.")
     seed: int = Field(0, ge=0, lt=2**32, description="Seeds initial weights, sample order, augmentation and each worker's random generators.")
@@ -424,7 +425,7 @@ class Config(_Frozen):
     def hash(self) -> str:
         "Twelve hex digits that change when any field does, but for data.preload, data.test and what a run may change as it goes on; of data.root, train.weights and FILE.py:NAME only the last name counts, so they are the same on every machine."
         values = self.public
-        values["train"] |= {field: TrainConfig.model_fields[field].default for field in ("timeout", "keep_checkpoints", "worker_images")} | {"save_minutes": LATER["save_minutes"]}
+        values["train"] |= {field: TrainConfig.model_fields[field].default for field in ("timeout", "keep_checkpoints", "worker_images")} | {field: LATER[field] for field in ("save_minutes", "compile")}
         values["data"]["on_bad_image"] = DataConfig.model_fields["on_bad_image"].default
         values["train"] = {name: value for name, value in values["train"].items() if LATER.get(name, ...) != value}
         values["data"] = {name: value for name, value in values["data"].items() if name != "test" and value != {}}

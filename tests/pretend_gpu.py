@@ -428,6 +428,9 @@ class _Module(backend_registration._DummyBackendModule):
         for wait_for_all in queues:
             wait_for_all()
 
+    def mem_get_info(self, device: Any = None) -> tuple[int, int]:
+        return 2**34 - memory["now"], 2**34
+
     def set_device(self, device: Any) -> None:
         _thread.is_current = True
 

@@ -8,7 +8,8 @@ __all__ = ['BUCKET_MB', 'FIRST_MB', 'ROUNDED', 'rounded_bytes', 'allreduce_bytes
 # %% ../../nbs/algorithms/allreduce.ipynb #2c742077
 import math
 import warnings
-from contextlib import nullcontext
+from collections.abc import Generator
+from contextlib import contextmanager, nullcontext
 from typing import cast
 from weakref import WeakSet
 
@@ -249,6 +250,11 @@ class AllReduce(Parallel):
                     f"train.model {self.cfg.model} left some of its parameters unused in the last step, and DDP waits "
                     "for the gradients of all; multiply the unused outputs by 0, or train with strategy gossip."
                 ) from None
+
+    @contextmanager
+    def trial_pass(self) -> Generator[nn.Module]:
+        with self._ddp.no_sync():  # inside DDP, the compiler splits the graph at the buckets, so that they leave early
+            yield self._ddp
 
     def backward(self, loss: Tensor) -> None:
         "Run the backward pass. A gradient that is averaged gets this worker's weight."

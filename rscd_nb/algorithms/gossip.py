@@ -273,7 +273,8 @@ class Gossip(Parallel):
     def _skip(self, bucket: Bucket) -> None:
         "Skip the update after an overflow in fp16."
         bucket.optimizer.zero_grad()
-        if self.cfg.streams or self.cfg.sync_every > 1:  # or the exchange would be delayed by a whole interval
+        is_periodic = self.cfg.streams or self.cfg.sync_every > 1  # its exchange would be delayed by a whole interval
+        if self.gradient_scale.is_local or is_periodic:
             self._step(bucket, has_gradients=False)
         else:
             bucket.steps += 1

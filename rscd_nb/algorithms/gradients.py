@@ -29,9 +29,10 @@ def autocast(device: torch.device, precision: str) -> torch.autocast:
 class GradientScale:
     "Loss scaling for fp16, and clipping by the total norm of a worker's gradients."
 
-    def __init__(self, params: Sequence[Tensor], cfg: TrainConfig):
+    def __init__(self, params: Sequence[Tensor], cfg: TrainConfig, is_local: bool = False):
         self.params, self.clip_norm, self.fp16 = params, cfg.clip_norm, cfg.precision == "fp16"
         self.scale, self._good_steps = (2.0**16 if self.fp16 else 1.0), 0
+        self.is_local = is_local  # False: an overflow on any worker counts for all
         self.all_finite: bool | None = None  # set by a simulation; None: the workers agree by All-Reduce
 
     def loss_scale(self) -> float | None:
@@ -74,7 +75,7 @@ class GradientScale:
         self,
         kept_length: Tensor | float = 1.0,  # multiplies the norm for clipping; see `correct_noise`
     ) -> bool:
-        "Unscale and clip the gradients. Returns False on all workers if a gradient has overflowed on any."
+        "Unscale and clip the gradients. Returns False if the update has to be skipped after an overflow."
         if not self.needs_all:
             return True
         gradients, norm = self.gradients, self.norm()
@@ -88,7 +89,9 @@ class GradientScale:
 
     def _adapt(self, norm: Tensor) -> bool:
         "Halve the scale after an overflow, and double it after 2000 steps without one."
-        if (is_finite := self.all_finite) is None:
+        if self.is_local:
+            is_finite = norm.isfinite()
+        elif (is_finite := self.all_finite) is None:
             dist.all_reduce(is_finite := norm.isfinite().float(), dist.ReduceOp.MIN)
         if not is_finite:
             self.scale, self._good_steps = self.scale / 2, 0
@@ -99,12 +102,12 @@ class GradientScale:
         return True
 
     def state_dict(self) -> dict:
-        "Return the loss scale, and the steps since the last overflow."
-        return {"scale": self.scale, "good_steps": self._good_steps}
+        "Return the loss scale, the steps since the last overflow, and whose overflows count."
+        return {"scale": self.scale, "good_steps": self._good_steps, "is_local": self.is_local}
 
     def load_state_dict(self, state: dict) -> None:
         "Restore the state that `state_dict` returned."
-        self.scale, self._good_steps = state["scale"], state["good_steps"]
+        self.scale, self._good_steps, self.is_local = state["scale"], state["good_steps"], state["is_local"]
 
 # %% ../../nbs/algorithms/gradients.ipynb #07fdeded
 class EarlyUpdates:

@@ -7,7 +7,8 @@ __all__ = []
 
 # %% ../../nbs/algorithms/rule_strategy.ipynb #9dbe0973
 import json
-from collections.abc import Sequence
+from collections.abc import Generator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 
 import torch
@@ -78,6 +79,7 @@ class RuleParallel(Parallel):
     "A worker that trains by `rule`."
 
     rule: type[UpdateRule]
+    may_skip_alone = False
 
     @classmethod
     def of(cls, rule: type[UpdateRule]) -> type[RuleParallel]:
@@ -133,6 +135,13 @@ class RuleParallel(Parallel):
 
     def _forward(self, images: Tensor) -> Tensor:
         return self.model(images)
+
+    @contextmanager
+    def trial_pass(self) -> Generator[nn.Module]:
+        weights = self.worker.weights
+        weights.prepare_forward()
+        yield self.model
+        weights.assign(weights.x)
 
     def backward(self, loss: Tensor) -> None:
         self._batch.note_backward(loss)

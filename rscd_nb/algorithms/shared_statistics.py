@@ -18,6 +18,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
+from .batchnorm_operator import as_operator
 from .gradients import GradientScale
 from .sync_batchnorm import Correction, Pool, sync_batch_norm
 from ..config import TrainConfig
@@ -92,14 +93,20 @@ def workers_per_turn(cfg: TrainConfig) -> int:
 class SharedStatistics:
     "Synchronizes the BatchNorm layers of this process's replicas until `close`. All workers must create it."
 
-    def __init__(self, models: Sequence[nn.Module], cfg: TrainConfig, world: World, scale: GradientScale) -> None:
+    def __init__(
+        self,
+        models: Sequence[nn.Module],
+        cfg: TrainConfig,
+        world: World,
+        scales: Sequence[GradientScale],  # one for each model
+    ) -> None:
         sizes = _group_sizes(cfg, workers := cfg.simulate or world.size)
         groups = [range(*ends) for ends in pairwise(accumulate(sizes, initial=0))]
         self.weights = WorkerWeights(*[[1.0] * workers] * 3)
         self.turn, self.bytes_sent = 0, 0.0  # `turn` is an index into this process's groups
-        self._cfg, self._rank, self._scale, self._sizes = cfg, world.rank, scale, sizes
+        self._cfg, self._rank, self._scales, self._sizes = cfg, world.rank, scales, sizes
         self._groups = [group for group in groups if cfg.simulate or world.rank in group]
-        self._stack, self._has_observed = ExitStack(), False
+        self._stack, self._has_observed, self._is_alone = ExitStack(), False, False
         self._pending: tuple[Any, Tensor] | None = None
 
         ends = list(accumulate((layer.num_features for layer in batch_norms(models[0])), initial=0))
@@ -107,7 +114,9 @@ class SharedStatistics:
         self._corrections = [Correction.neutral(ends[-1], world.device) for _ in self._groups if is_corrected]
         by_layer = [[one[:, start:stop] for one in self._corrections] for start, stop in pairwise(ends)]
         self._of_layer = {layer: own for model in models for layer, own in zip(batch_norms(model), by_layer)}
-        self._stack.enter_context(_training_with(list(self._of_layer), self._forward))
+        for layer in self._of_layer:
+            forward = self._stack.enter_context(as_operator(layer, self._group_of)) if cfg.compile else self._forward
+            self._stack.enter_context(_training_with([layer], forward))
         self._machine, self._leaders = (None, None) if cfg.simulate else self._connect(world)
 
     def _connect(self, world: World) -> tuple[Machine, dist.ProcessGroup | None]:
@@ -119,11 +128,26 @@ class SharedStatistics:
         return machine, next(iter(lease.groups), None)
 
     def _forward(self, layer: Any, x: Tensor) -> Tensor:
+        return sync_batch_norm(layer, x, *self._group_of(layer))
+
+    def _group_of(self, layer: Any) -> tuple[Pool, Correction | None]:
+        if self._is_alone:
+            return Pool([1.0]), None
         self.wait()
         group, corrections = self._groups[self.turn], self._of_layer[layer]
         self._has_observed = bool(corrections)
-        pool = self.weights.pool(group if self._cfg.simulate else [self._rank], group, self._add_up, self._scale.scale)
-        return sync_batch_norm(layer, x, pool, corrections[self.turn] if corrections else None)
+        scale = self._scales[self.turn * len(self._scales) // len(self._groups)].scale
+        pool = self.weights.pool(group if self._cfg.simulate else [self._rank], group, self._add_up, scale)
+        return pool, corrections[self.turn] if corrections else None
+
+    @contextmanager
+    def alone(self) -> Generator[None]:
+        "Inside the block, the layers use this process's batch, and neither communicate nor change the corrections."
+        self._is_alone = True
+        try:
+            yield
+        finally:
+            self._is_alone = False
 
     def _add_up(self, tensor: Tensor) -> None:
         if self._machine and self._machine.group:

@@ -20,6 +20,7 @@ import torch
 from torch import Tensor, nn
 
 from .allreduce import ROUNDED, AllReduce, allreduce_bytes
+from .compilation import compile_models
 from .decentdp import DecentDP, messages_a_step
 from .gossip import Bucket, Gossip, wire_of
 from .gossip_subclasses import refusing_collectives
@@ -31,7 +32,7 @@ from .strategy import Parallel
 from ..base.randomness import fork_random_state, get_random_state, set_random_state, worker_seed
 from ..config import TrainConfig
 from ..core import UserError, is_own
-from ..distributed.comm.devices import is_gpu
+from ..distributed.comm.devices import free_gpu_memory, is_gpu
 from ..distributed.comm.hierarchical import SimulatedHierarchy
 from ..distributed.comm.lockstep import Lockstep
 from ..distributed.comm.process_group import World
@@ -214,6 +215,11 @@ class Simulated(Parallel):
             copy_buffers(buffers, drifting_buffers(model))
         for first, *others in self._sharers.copies(self.model, buffers.values()) if self._sharers else ():
             _copy([first] * len(others), others)
+
+    @contextmanager
+    def trial_pass(self) -> Generator[nn.Module]:
+        with self.virtual[0].trial_pass() as model:
+            yield model
 
     def batch_loss(self, losses: Sequence[Tensor]) -> Tensor:
         by_micro_batch = torch.stack(list(losses)).view(self._turns, -1).unbind(1)
@@ -550,8 +556,10 @@ def make_workers(model: nn.Module, cfg: TrainConfig, steps_per_epoch: int, world
         cfg = resolve_rounds(cfg, cfg.simulate, cfg.workers_per_node or cfg.simulate)
     parallel = (simulation(cfg) if cfg.simulate else make_parallel)(model, cfg, steps_per_epoch, world)
     if cfg.sync_bn:
-        first = parallel.virtual[0] if isinstance(parallel, Simulated) else parallel
-        parallel.sync_bn = SharedStatistics(parallel.models, cfg, world, first.gradient_scale)
+        replicas = parallel.virtual if isinstance(parallel, Simulated) else [parallel]
+        parallel.sync_bn = SharedStatistics(parallel.models, cfg, world, [one.gradient_scale for one in replicas])
+    if cfg.compile:
+        compile_models(parallel)
     return parallel
 
 # %% ../../nbs/algorithms/simulate.ipynb #d060b51e
@@ -590,7 +598,7 @@ def memory_needed(model: nn.Module, cfg: TrainConfig) -> int:
 def free_memory(device: torch.device) -> int:
     "Bytes that this process can still allocate on a device."
     if is_gpu(device):
-        return torch.get_device_module(device).mem_get_info(device)[0]
+        return free_gpu_memory(device)
     free = int(re.findall(r"MemAvailable:\s+(\d+)", Path("/proc/meminfo").read_text())[0]) * 1024
     limit, used = (Path("/sys/fs/cgroup/memory." + name) for name in ("max", "current"))
     if limit.is_file() and (text := limit.read_text().strip()) != "max":

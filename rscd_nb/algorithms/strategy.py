@@ -104,6 +104,7 @@ class Parallel:
     supported_options: dict[str, tuple] = {"wire": ("fp32",), "rounds_per_step": (1,), "first_moment": ("local",)}
     min_workers = 1  # with fewer, All-Reduce is used instead
     may_change = False  # whether a run can resume with a different set of workers
+    may_skip_alone = True  # whether a replica can skip an update in fp16 while its peers take theirs
     machines: tuple[int, ...] = ()  # workers on each machine, with between="machines"
     weight_in_mean = 1.0  # this worker's batch size relative to the mean batch size
 
@@ -125,7 +126,8 @@ class Parallel:
         self.sync_steps = round(cfg.sync_epochs * steps_per_epoch)  # fully synchronous steps at the start
         self.criterion: Criterion = cross_entropy_of(cfg)
         self.parameters = [p for p in model.parameters() if p.requires_grad]
-        self.gradient_scale, self.early_updates = GradientScale(self.parameters, cfg), EarlyUpdates()
+        is_local = self.may_skip_alone and not cfg.own_parts.keys() & {"strategy", "optimizer"}
+        self.gradient_scale, self.early_updates = GradientScale(self.parameters, cfg, is_local), EarlyUpdates()
         self.gradient_watch = GradientWatch(self.gradient_scale, self.early_updates)
         self._accumulating = False  # inside `no_sync`
         self._exempt = no_decay(model)
@@ -188,6 +190,11 @@ class Parallel:
         "Call the model, or the strategy's wrapper around it."
         raise NotImplementedError
 
+    @contextmanager
+    def trial_pass(self) -> Generator[nn.Module]:
+        "Yield the model as a step calls it, for a forward and a backward pass that neither count nor communicate."
+        yield self.model
+
     def backward(self, loss: Tensor) -> None:
         "Run the backward pass, with fp16's loss scale. Outside `no_sync`, it counts a step and may communicate."
         self.steps += not self._accumulating
@@ -232,7 +239,7 @@ class Parallel:
 
     @contextmanager
     def deferred_update(self, all_finite: bool) -> Generator[None]:
-        "Count a step that ran inside `no_sync`; call `finish` in the block. fp16 skips it unless `all_finite`."
+        "Count a step that ran inside `no_sync`; call `finish` in the block. `all_finite` is about all workers."
         self.steps += 1
         self.gradient_scale.all_finite = all_finite
         self._reduce_gradients()

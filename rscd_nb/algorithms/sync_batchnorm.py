@@ -115,31 +115,29 @@ def _affine(x: Tensor, mean: Tensor, variance: Tensor, weight: Tensor, bias: Ten
     return torch.batch_norm(x, weight, bias, mean, variance, False, 0, _TINY, torch.backends.cudnn.enabled)
 
 
-class _Normalize(torch.autograd.Function):
-    @staticmethod
-    def forward(ctx: Any, *inputs: Any) -> Tensor:
-        x, weight, bias, ctx.statistics, ctx.pool, ctx.correction = inputs
-        mean, variance, _ = ctx.statistics
-        ctx.save_for_backward(x, weight)
-        return _affine(x, mean, variance, weight, bias)
-
-    @staticmethod
-    @once_differentiable
-    def backward(ctx: Any, *deltas: Tensor) -> tuple[Tensor | None, ...]:
-        (x, weight), (mean, variance, inverse), pool = ctx.saved_tensors, ctx.statistics, ctx.pool
-        _, d_weight, d_bias = _aten.native_batch_norm_backward.default(
-            deltas[0], x, weight, mean, variance, mean, inverse, False, _TINY, [False, True, True]
-        )
-        pool.add_up(sums := torch.stack([d_bias, d_weight]).div_(pool.loss_scale))
-        if ctx.correction:
-            ctx.correction.observe(sums.unbind(), is_backward=True)
-            sums -= ctx.correction.terms[2]
-        scale, zero, small = weight * inverse, _constant(x.device, sums.dtype, 0), []
-        for share, part in zip(pool.shares, pool.parts(x)):
-            p, q = zero.addcmul(sums, scale, value=-pool.loss_scale * share * weight.numel() / part.numel()).unbind()
-            small.append(_affine(part, mean, variance, q, p))
-        dx = torch.cat(small) if len(small) > 1 else small[0]
-        return dx.addcmul_(deltas[0], scale.view(-1, *[1] * (x.ndim - 2))), d_weight, d_bias, None, None, None
+def gradients_of(
+    delta: Tensor,  # the gradient of the output
+    x: Tensor,
+    weight: Tensor,
+    statistics: Sequence[Tensor],  # from `normalized`
+    pool: Pool,
+    correction: Correction | None,
+) -> tuple[Tensor, Tensor, Tensor]:
+    "The gradients of the input, the weight and the bias."
+    mean, variance, inverse = statistics
+    _, d_weight, d_bias = _aten.native_batch_norm_backward.default(
+        delta, x, weight, mean, variance, mean, inverse, False, _TINY, [False, True, True]
+    )
+    pool.add_up(sums := torch.stack([d_bias, d_weight]).div_(pool.loss_scale))
+    if correction:
+        correction.observe(sums.unbind(), is_backward=True)
+        sums -= correction.terms[2]
+    scale, zero, small = weight * inverse, _constant(x.device, sums.dtype, 0), []
+    for share, part in zip(pool.shares, pool.parts(x)):
+        p, q = zero.addcmul(sums, scale, value=-pool.loss_scale * share * weight.numel() / part.numel()).unbind()
+        small.append(_affine(part, mean, variance, q, p))
+    dx = torch.cat(small) if len(small) > 1 else small[0]
+    return dx.addcmul_(delta, scale.view(-1, *[1] * (x.ndim - 2))), d_weight, d_bias
 
 # %% ../../nbs/algorithms/sync_batchnorm.ipynb #f52ab37d
 def _track(layer: Any, mean: Tensor, variance: Tensor, count: float) -> None:
@@ -150,12 +148,17 @@ def _track(layer: Any, mean: Tensor, variance: Tensor, count: float) -> None:
     torch._foreach_lerp_([layer.running_mean, layer.running_var], [mean, unbiased], momentum)
 
 
-def sync_batch_norm(layer: Any, x: Tensor, pool: Pool, correction: Correction | None = None) -> Tensor:
-    "The training pass of a BatchNorm layer, with the statistics of a group."
+def weight_and_bias(layer: Any, x: Tensor) -> tuple[Tensor, Tensor]:
+    "A layer's parameters, or ones and zeros where it has none."
     if (weight := layer.weight) is None:
         weight = x.new_ones(x.shape[1], dtype=torch.promote_types(x.dtype, torch.float32))
-    if (bias := layer.bias) is None:
-        bias = torch.zeros_like(weight)
+    return weight, torch.zeros_like(weight) if layer.bias is None else layer.bias
+
+
+def normalized(
+    layer: Any, x: Tensor, weight: Tensor, bias: Tensor, pool: Pool, correction: Correction | None
+) -> tuple[Tensor, tuple[Tensor, Tensor, Tensor]]:
+    "The output, and the mean, variance and inverse standard deviation that it was normalized with."
     mean, variance = pool.statistics(x.detach(), weight, layer.eps)
     if correction:
         correction.observe((mean, variance), is_backward=False)
@@ -166,4 +169,24 @@ def sync_batch_norm(layer: Any, x: Tensor, pool: Pool, correction: Correction | 
         inverse = variance.rsqrt()
     if layer.track_running_stats:
         _track(layer, mean, variance, x.numel() / weight.numel() / pool.batch_fraction)
-    return _Normalize.apply(x, weight, bias, (mean, variance, inverse), pool, correction)
+    return _affine(x, mean, variance, weight, bias), (mean, variance, inverse)
+
+# %% ../../nbs/algorithms/sync_batchnorm.ipynb #6c696457
+class _Normalize(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx: Any, *inputs: Any) -> Tensor:
+        _, x, weight, _, ctx.pool, ctx.correction = inputs
+        ctx.save_for_backward(x, weight)
+        y, ctx.statistics = normalized(*inputs)
+        return y
+
+    @staticmethod
+    @once_differentiable
+    def backward(ctx: Any, *deltas: Tensor) -> tuple[Tensor | None, ...]:
+        x, weight = ctx.saved_tensors
+        return None, *gradients_of(deltas[0], x, weight, ctx.statistics, ctx.pool, ctx.correction), None, None
+
+
+def sync_batch_norm(layer: Any, x: Tensor, pool: Pool, correction: Correction | None = None) -> Tensor:
+    "The training pass of a BatchNorm layer, with the statistics of a group."
+    return _Normalize.apply(layer, x, *weight_and_bias(layer, x), pool, correction)

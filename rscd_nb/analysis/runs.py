@@ -178,7 +178,17 @@ def _split_of(record: dict) -> str:
 def _of_arm(train: tuple[tuple[str, Any], ...]) -> dict:
     "The training settings of an arm. An older version's record lacks the newer keys."
     every = TrainConfig.from_stored(dict(train)).model_dump(mode="json")
-    beside = {"name", "seed", "wandb", "log_every", "keep_checkpoints", "save_minutes", "timeout", "worker_images"}
+    beside = {
+        "name",
+        "seed",
+        "wandb",
+        "log_every",
+        "keep_checkpoints",
+        "save_minutes",
+        "timeout",
+        "worker_images",
+        "compile",
+    }
     return {key: value for key, value in every.items() if key not in beside}
 
 # %% ../../nbs/analysis/runs.ipynb #5e06d361

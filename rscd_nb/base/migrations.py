@@ -216,7 +216,18 @@ def _checkpoint_2(state: State) -> State:
     return state
 
 
-CHECKPOINT_FORMAT = StoredFormat([_checkpoint_1, _checkpoint_2])
+def _checkpoint_3(state: State) -> State:
+    "In fp16, all workers skipped a step together."
+    if "loss_scale" in state:  # a custom strategy may have left it out
+        state = state | {"loss_scale": state["loss_scale"] | {"is_local": False}}
+    if state.keys() >= {"draws", "workers"}:
+        state = state | {"workers": list(map(_checkpoint_3, state["workers"]))}
+    if state.keys() >= {"draws", "one"}:
+        state = state | {"one": _checkpoint_3(state["one"])}
+    return state
+
+
+CHECKPOINT_FORMAT = StoredFormat([_checkpoint_1, _checkpoint_2, _checkpoint_3])
 
 # %% ../../nbs/base/migrations.ipynb #7d509cbb
 def _model_1(state: State) -> State:

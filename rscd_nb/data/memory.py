@@ -17,6 +17,7 @@ from torch import Tensor
 from ..config import TrainConfig
 from ..core import UserError
 from .loader import MEAN, STD, Loader
+from ..distributed.comm.devices import free_gpu_memory, is_gpu
 
 # %% ../../nbs/data/memory.ipynb #f5b88aba
 def memory_for(
@@ -40,6 +41,20 @@ def check_images_fit(
         )
 
 # %% ../../nbs/data/memory.ipynb #9837e0ec
+def _home(size: int, device: torch.device) -> torch.device:
+    "The device that keeps so many bytes of images."
+    return device if is_gpu(device) and size <= free_gpu_memory(device) / 4 else torch.device("cpu")
+
+
+def _crops(memory: Tensor, size: int, rows: Tensor, down: Tensor, across: Tensor, mirrored: Tensor) -> Tensor:
+    "A square of each of these images, (B, size, size, 3)."
+    side, steps = memory.shape[1], torch.arange(size, device=memory.device)
+    lines = (rows * side + down)[:, None] + steps
+    columns = across[:, None] + torch.where(mirrored[:, None] > 0, size - 1 - steps, steps)
+    pixels = lines[:, :, None] * side + columns[:, None]
+    return memory.view(-1, 3).index_select(0, pixels.flatten()).view(-1, size, size, 3)
+
+# %% ../../nbs/data/memory.ipynb #c47cc100
 class MemoryLoader(Loader):
     "Batches of images that stay in memory."
 
@@ -50,7 +65,8 @@ class MemoryLoader(Loader):
     ):
         super().__init__(source.images, source.order, source.batch_size, source.device, source.threads)
         self.padding, self._backend = padding, type(source)
-        self._kept: dict[int, np.ndarray] = {}  # position in the split -> image with its border, (side, side, 3) uint8
+        self._memory = torch.empty(0, device="cpu")  # once filled (images, side, side, 3) uint8, with their borders
+        self._rows = np.full(len(self.images), -1)  # position in the split -> row of the memory; -1: none
         self._moves: dict[int, np.ndarray] = {}  # epoch -> (images of the split, 3): down, across, mirrored
 
     def fill(self) -> None:  # raises UserError for a bad image
@@ -67,31 +83,40 @@ class MemoryLoader(Loader):
             memory[done : done + len(images), border : border + size, border : border + size] = _pixels(images)
             done += len(images)
         self.bad.update(source.bad)
-        self._kept = dict(zip((p for p in positions.tolist() if p not in source.bad), memory))
+        self._rows[[p for p in positions.tolist() if p not in source.bad]] = np.arange(done)
+        self._memory = torch.from_numpy(memory[:done]).to(_home(memory.nbytes, self.device))
 
-    def _moved(self, position: int, epoch: int) -> tuple[np.ndarray, int]:  # raises BadImage
-        "An image where the epoch has it, and its label."
-        if position not in self._kept:
+    def _key_if_kept(self, position: int, epoch: int) -> tuple[int, int]:  # raises BadImage
+        if self._rows[position] < 0:
             raise self.images.bad(position, "found while loading images into memory")
-        if epoch not in self._moves:
-            rng, steps = np.random.default_rng([self.images.seed, epoch]), 2 * self.padding + 1
-            self._moves[epoch] = rng.integers(0, (steps, steps, min(steps, 2)), size=(len(self.images), 3))
-        down, across, mirrored = self._moves[epoch][position]
-        size = self.images.size
-        image = self._kept[position][down : down + size, across : across + size]
-        return image[:, ::-1] if mirrored and self.images.flip else image, int(self.images.split.labels[position])
+        return position, epoch
+
+    def _plan(self, keys: np.ndarray) -> np.ndarray:  # (B, 2) -> (5, at most B): row, down, across, mirrored, label
+        "Where the images of a batch are, and how their epochs move them. Bad ones are replaced or left out."
+        if (self._rows[keys[:, 0]] < 0).any():
+            found = (self.images.sound(self._key_if_kept, *key)[0] for key in keys.tolist())
+            keys = np.array([key for key in found if key], dtype=np.int64).reshape(-1, 2)
+        positions, epochs = keys.T
+        moves, steps = np.empty((len(keys), 3), dtype=np.int64), 2 * self.padding + 1
+        for epoch in set(epochs.tolist()):
+            if epoch not in self._moves:
+                rng = np.random.default_rng([self.images.seed, epoch])
+                self._moves[epoch] = rng.integers(0, (steps, steps, min(steps, 2)), size=(len(self.images), 3))
+            moves[epochs == epoch] = self._moves[epoch][positions[epochs == epoch]]
+        moves[:, 2] *= self.images.flip
+        return np.vstack([self._rows[positions], moves.T, self.images.split.labels[positions]]).copy("C")
 
     def epoch(self, epoch: int = 0, first: int = 0) -> Iterator[tuple[Tensor, Tensor]]:
-        if not self._kept:
+        if self._memory.ndim == 1:
             self.fill()
         self._moves.clear()
-        mean, std = (torch.tensor(x, device=self.device).mul(255) for x in (MEAN, STD))
-        for keys in self.keys(epoch, first):
-            found = [self.images.sound(self._moved, *key)[0] for key in keys]
-            if batch := [item for item in found if item is not None]:
-                images = torch.from_numpy(np.stack([image for image, _ in batch])).to(self.device)
-                labels = torch.tensor([label for _, label in batch], device=self.device)
-                yield ((images - mean) / std).permute(0, 3, 1, 2), labels
+        mean, std = torch.tensor([MEAN, STD]).mul(255).repeat(1, self.images.size).to(self.device, non_blocking=True)
+        for keys in self._key_arrays(epoch, first):
+            *windows, labels = torch.from_numpy(self._plan(keys)).to(self._memory.device, non_blocking=True)
+            if len(labels):
+                images = _crops(self._memory, self.images.size, *windows).to(self.device, non_blocking=True)
+                images = (images.flatten(2) - mean).div_(std).view(images.shape)  # whole lines are vectorized
+                yield images.permute(0, 3, 1, 2), labels.to(self.device, non_blocking=True)
 
 
 def _pixels(images: Tensor) -> np.ndarray:  # (B, size, size, 3) uint8

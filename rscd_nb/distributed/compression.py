@@ -593,7 +593,27 @@ def _unpacked(packed: Tensor, bits: int) -> Tensor:  # (m,) uint8 -> (8 m / bits
     each = (packed[:, None].long() >> places & 1).view(-1, bits)
     return (each << torch.arange(bits, device=packed.device)).sum(1)
 
-# %% ../../nbs/distributed/compression.ipynb #986647df
+# %% ../../nbs/distributed/compression.ipynb #94e746b1
+class _ChunkIndices(NamedTuple):
+    blocks: Tensor  # (chunks, blocks of the longest): each chunk's blocks, padded with any
+    kept: Tensor  # (chunks,) weights sent
+    sent: Tensor  # (chunks, most weights sent): False in the padding
+    slots: Tensor  # for each sent weight: its flat index in `sent`,
+    chunks: Tensor  # its chunk,
+    starts: Tensor  # and that chunk's offset
+
+
+def _chunk_indices(sizes: list[int], share: int, device: torch.device) -> _ChunkIndices:
+    with torch.device("cpu"):
+        counts, longest = torch.tensor(sizes) // BLOCK, max(sizes) // BLOCK
+        firsts, kept = counts.cumsum(0) - counts, counts * share
+        blocks = (firsts[:, None] + torch.arange(longest)).clamp(max=counts.sum() - 1)
+        sent = torch.arange(longest * share) < kept[:, None]
+    slots, chunks = sent.flatten().nonzero()[:, 0], sent.nonzero()[:, 0]
+    indices = blocks, kept, sent, slots, chunks, firsts[chunks] * BLOCK
+    return _ChunkIndices(*(one.to(device, non_blocking=True) for one in indices))
+
+# %% ../../nbs/distributed/compression.ipynb #f2f307c0
 class TopK(Wire):
     "topk: the largest changes of each chunk, as a position, a sign and one of two sizes."
 
@@ -608,31 +628,33 @@ class TopK(Wire):
         super().__init__(pieces, cfg)
         spans = [(p.start, math.ceil((p.start + p.numel) / BLOCK) * BLOCK) for p in pieces]
         self.sizes = [min(self.chunk, end - at) for start, end in spans for at in range(start, end, self.chunk)]
-        sizes = torch.tensor(self.sizes, device="cpu")
-        self.kept = sizes // BLOCK * self.share  # weights sent per chunk
-        starts = sizes.cumsum(0) - sizes
-        self.starts = starts.repeat_interleave(self.kept)  # each sent weight's chunk offset
+        self.num_sent = sum(self.sizes) // BLOCK * self.share
+        self._indices: dict[torch.device, _ChunkIndices] = {}
+
+    def _on(self, device: torch.device) -> _ChunkIndices:
+        if device not in self._indices:
+            self._indices[device] = _chunk_indices(self.sizes, self.share, device)
+        return self._indices[device]
 
     @property
     def _lengths(self) -> list[int]:
         "The bytes of a message's sizes, positions and codes."
-        return [4 * len(self.sizes), len(self.starts) * 12 // 8, math.ceil(len(self.starts) / 4)]
+        return [4 * len(self.sizes), self.num_sent * 12 // 8, math.ceil(self.num_sent / 4)]
 
     def _fits(self, message: Tensor, size: int) -> bool:
         return message.dtype == torch.uint8 and len(message) == sum(self._lengths)
 
     @torch.no_grad()
     def encode(self, x: Tensor, state: list[Tensor], me: int, out: Tensor | None = None) -> Tensor:
-        kept = self.kept.to(x.device)
-        rows = nn.utils.rnn.pad_sequence(x.abs().split(self.sizes), batch_first=True, padding_value=-1.0)
-        largest = rows.topk(min(int(kept.max()), rows.shape[1]))
-        sent = torch.arange(largest.values.shape[1], device=x.device) < kept[:, None]
-        positions = largest.indices[sent]
-        size, where = largest.values.where(sent, 0), self.starts.to(x.device) + positions
+        blocks, kept, sent, slots, _, starts = self._on(x.device)
+        rows = x.view(-1, BLOCK).index_select(0, blocks.flatten()).abs_().view(*blocks.shape, BLOCK)
+        largest = rows.masked_fill_(~sent[:, :: self.share, None], -1.0).flatten(1).topk(sent.shape[1])
+        positions = largest.indices.take(slots)
+        size, where = largest.values.where(sent, 0), starts + positions
         mean = size.sum(1, keepdim=True) / kept[:, None]
         above = (size > mean) & sent
         means = [(size * part).sum(1) / part.sum(1).clamp(min=1) for part in (sent & ~above, above)]
-        codes = above[sent].long() + 2 * (x[where] < 0)
+        codes = above.take(slots).long() + 2 * (x[where] < 0)
         codes = nn.functional.pad(codes, (0, -len(codes) % 4))
         sizes = torch.stack(means, 1).bfloat16().view(-1).view(torch.uint8)
         return torch.cat([sizes, _packed(positions, 12), _packed(codes, 2)])
@@ -640,10 +662,10 @@ class TopK(Wire):
     @torch.no_grad()
     def add(self, total: Tensor, message: Tensor, share: float) -> None:
         means, positions, codes = message.split(self._lengths)
-        codes, kept = _unpacked(codes, 2)[: len(self.starts)], self.kept.to(total.device)
-        sizes = means.view(torch.bfloat16).float().view(-1, 2).repeat_interleave(kept, 0)
+        codes, indices = _unpacked(codes, 2)[: self.num_sent], self._on(total.device)
+        sizes = means.view(torch.bfloat16).float().view(-1, 2).index_select(0, indices.chunks)
         values = sizes.gather(1, (codes & 1)[:, None])[:, 0] * (1 - (codes & 2))
-        total.index_add_(0, self.starts.to(total.device) + _unpacked(positions, 12), values, alpha=share)
+        total.index_add_(0, indices.starts + _unpacked(positions, 12), values, alpha=share)
 
 # %% ../../nbs/distributed/compression.ipynb #05590677
 WIRES = {"fp32": Wire, "bf16": Bf16, "int8": Int8, "int4": Int4, "int2": Int2, "lowrank": LowRank, "topk": TopK}

@@ -21,6 +21,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from ..algorithms.compilation import check_compiler
 from ..algorithms.optimizer_probes import check_arrangement, suit_format_to_optimizer
 from ..algorithms.registry import check_strategy, check_train_params, strategy_for
 from ..algorithms.simulate import check_memory, free_memory
@@ -211,6 +212,8 @@ def plan(
         )
     check_training(t, world_size, t.simulate or processes_per_node)
     check_params(cfg.data)
+    if t.compile:
+        check_compiler(pick_device(t.device))
     if cfg.data.loader == "dali":
         loader_class("dali")
     if "RSCD_LAUNCHER" not in os.environ:  # a launcher has checked them for its workers

@@ -23,7 +23,7 @@ from ..data.loader import MEAN, STD
 # %% ../../nbs/training/outliers.ipynb #cd6fc496
 def _light(images: Tensor) -> Tensor:  # (B, 3, H, W), normalised -> (B, 6)
     "Mean colour, contrast, and differences between neighbours across and down."
-    mean, std = (torch.tensor(values, device=images.device).view(1, 3, 1, 1) for values in (MEAN, STD))
+    mean, std = torch.tensor([MEAN, STD]).to(images.device, non_blocking=True).view(2, 1, 3, 1, 1)
     pixels = (images.float() * std + mean).clamp(0, 1)
     grey, level = pixels.mean(1), 1 / 255
     across, down = (grey.diff(dim=axis).abs().mean((1, 2)) for axis in (2, 1))

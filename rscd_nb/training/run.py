@@ -19,6 +19,7 @@ from loguru import logger
 from torch import nn
 
 from ..algorithms.allreduce import detach_ddp
+from ..algorithms.compilation import restore_eager
 from ..algorithms.rule_strategy import WorldWithShards
 from ..algorithms.shared_statistics import unsynchronize
 from ..algorithms.simulate import make_workers
@@ -232,6 +233,8 @@ class Run:
             _keep_channels_last(model, self.folder)
             world = WorldWithShards(**vars(self.world), shard_sizes=tuple(map(len, self.plan.shards)))
             parallel = make_workers(model, t, steps_per_epoch, world)
+            if t.compile:
+                stack.callback(restore_eager, [model])
             if self.record:  # leaving at once would break the process groups that slower peers are still connecting
                 gather(None)
             stack.callback(setattr, self, "_is_open", False)

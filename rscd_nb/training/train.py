@@ -98,9 +98,9 @@ def evaluate(
         best = logits.topk(min(5, n_classes), dim=1).indices
         loss = F.cross_entropy(logits, labels, reduction="sum")
         hits = best == labels[:, None]
-        totals += torch.stack([loss, hits[:, 0].sum(), hits.sum(), torch.tensor(len(labels), device=loader.device)])
-        if kept:
-            confusion += torch.bincount(labels * kept + best[:, 0], minlength=kept**2)
+        totals += torch.stack([loss, hits[:, 0].sum(), hits.sum(), labels.new_full((), len(labels))])
+        if kept:  # bincount would make the host wait for the GPU
+            confusion.index_add_(0, labels * kept + best[:, 0], confusion.new_ones(len(labels)))
     note_progress()
     dist.all_reduce(totals)
     dist.all_reduce(confusion)

@@ -19,6 +19,7 @@ import torch.distributed as dist
 from loguru import logger
 from torch import Tensor, nn
 
+from ..algorithms.compilation import compile_now, restore_eager
 from ..algorithms.strategy import Parallel, fix_batchnorm
 from ..algorithms.warm_up import warm_up
 from ..base.migrations import RECORD_FORMAT
@@ -166,6 +167,7 @@ class Trainer:
         self._scored: nn.Module | None = None  # the model of the last validation
         self._traits: dict[nn.Module, list] = {}  # of the model from `averaged`, until `report`
         self._epoch_starts: list[tuple[int, int]] = []  # epochs and steps
+        self._compiled_modes: list[bool] = []  # of the layers, at the last compilation
         warn_if_disconnected(parallel)
         _tune_convolutions()
         _balance(run, parallel, self.state)
@@ -189,7 +191,7 @@ class Trainer:
         return self.progress.epochs >= self.cfg.epochs or self.parallel.steps == self.cfg.max_steps
 
     def set_train_mode(self) -> None:
-        "Call `model.train()`. After `fix_bn` epochs, BatchNorm keeps the averaged model's statistics."
+        "Call `model.train()`, and compile if configured. After `fix_bn` epochs, BatchNorm keeps the averaged model's statistics."
         self._epoch_starts.append(start := (self.progress.epochs, self.parallel.steps))
         if self.progress.batches >= self.run.plan.steps_per_epoch and self._epoch_starts.count(start) > 1:
             raise loop_error("train_epoch", "did not call progress.finish_epoch")
@@ -199,6 +201,9 @@ class Trainer:
             model.train()
             if is_batchnorm_fixed(self.cfg, self.progress.epochs):
                 fix_batchnorm(model)
+        if self.cfg.compile and (modes := [m.training for m in self.parallel.model.modules()]) != self._compiled_modes:
+            compile_now(self.parallel, self.loaders.train.batch_size)
+            self._compiled_modes = modes
 
     def should_validate(self) -> bool:
         "True after every `eval_every` epochs, and at the end."
@@ -268,6 +273,8 @@ class Trainer:
         if parallel.sync_bn:
             parallel.sync_bn.close()
         parallel.close()
+        if self.cfg.compile:
+            restore_eager(parallel.models)
         scores = score_workers(run.cfg, run.plan, parallel, self.state.upright)
         record = _describe(run, parallel, self.state, _keep_inputs(run, parallel)) | self.state.hardware.summary()
         record |= results_of(run.cfg, run.plan, self.history, bad, run.watch.seconds(), self.progress.data_wait_share)

@@ -50,6 +50,11 @@ def gpu_count() -> int:
     return 0 if gpu_status().problem else torch.cuda.device_count()
 
 
+def free_gpu_memory(device: torch.device) -> int:
+    "Bytes that can still be allocated on a GPU."
+    return torch.get_device_module(device).mem_get_info(device)[0]
+
+
 def gpu_in_use() -> torch.device | None:
     "The current GPU, or None if this process has not used one."
     return torch.device("cuda", torch.cuda.current_device()) if torch.cuda.is_initialized() else None
@@ -65,7 +70,8 @@ def nccl_version() -> str | None:
 # %% ../../../nbs/distributed/comm/devices.ipynb #5479ec6d
 def connects_eagerly(backend: str = "nccl") -> bool:
     "Whether this backend connects GPUs when a process group is created, even without `device_id`."
-    is_legacy = backend == "nccl-legacy" or (backend == "nccl" and os.environ.get("TORCH_DIST_USE_NCCL2") == "0")
+    asks_for_legacy = backend == "nccl" and os.environ.get("TORCH_DIST_USE_NCCL2") == "0"
+    is_legacy = backend == "nccl-legacy" or (asks_for_legacy and torch.__version__ < "2.16.0.dev0")
     return backend.startswith("nccl") and not is_legacy and torch.__version__ >= "2.15.0.dev0"
 
 # %% ../../../nbs/distributed/comm/devices.ipynb #1fdf95cc

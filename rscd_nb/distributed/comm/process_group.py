@@ -142,7 +142,7 @@ def _backend(store: dist.Store, world: World) -> str:  # the same on all workers
     return "nccl" if set(on) == {"cuda"} else "gloo"
 
 # %% ../../../nbs/distributed/comm/process_group.ipynb #e63d14cc
-_heartbeats: set[threading.Thread] = set()  # running threads that can terminate this process
+_heartbeats: set[Any] = set()  # running threads that can terminate this process
 
 
 def split_timeout(
@@ -174,7 +174,7 @@ class PeerSilent(UserError):
 _TIMED_OUT = re.compile("time(d|r)?[ -]?out", re.IGNORECASE)  # in errors of gloo, NCCL and the store
 CLOSED = re.compile(
     "(connection|socket)[^.]* (closed|reset|refused)|broken pipe|remote process exited|ncclRemoteError"
-    "|failed to recv|no route to host",
+    "|failed to recv|no route to host|NCCL operation failed|NCCL communicator was aborted after a previous error",
     re.IGNORECASE,
 )
 
@@ -296,6 +296,7 @@ class Heartbeat(threading.Thread):
         self.interval = min(5.0, timeout / 20)
         self.met = False  # True once there is a process group
         self.is_only_limit = False  # True if the backend's timeout is effectively disabled
+        self.waits = 0  # calls of `wait_for_all`
         self.clock = 0.0  # running time in seconds, excluding suspensions
         self._first = _points
         self._peers = [_Peer() for _ in range(world.size)]
@@ -326,6 +327,15 @@ class Heartbeat(threading.Thread):
     def progress(self) -> int:
         "Return this worker's progress counter."
         return _points - self._first
+
+    def wait_for_all(self) -> None:
+        "Wait until all workers have called this, for as long as their heartbeats are heard."
+        self.waits += 1
+        key, before, self.is_only_limit = f"waits/{self.waits}", self.is_only_limit, True
+        self.store.add(key, 1)
+        while self.store.add(key, 0) < self.world.size:
+            time.sleep(0.05)
+        self.is_only_limit = before
 
     def run(self) -> None:
         "Send heartbeats until the thread is stopped."
@@ -389,6 +399,22 @@ class Heartbeat(threading.Thread):
             Path(stop).with_name(f"failure-rank{rank}.json").write_text(json.dumps(note))
         if not self._over.wait(self.naming + 2 * self.interval):
             os._exit(1)
+
+# %% ../../../nbs/distributed/comm/process_group.ipynb #588e283b
+@contextmanager
+def without_timeout() -> Generator[None]:
+    "Let the block take each worker any time. All workers must enter it, and it must not communicate."
+    try:
+        yield
+    except UserError:  # `raise_on_all_ranks` tells the others, once they are there
+        _wait_for_all()
+        raise
+    _wait_for_all()
+
+
+def _wait_for_all() -> None:
+    for heartbeat in list(_heartbeats):
+        heartbeat.wait_for_all()
 
 # %% ../../../nbs/distributed/comm/process_group.ipynb #c8a3a231
 class Lookout(Heartbeat):

@@ -53,6 +53,7 @@ def _trained_with(run_dir: Path) -> Config | None:
 # %% ../../../nbs/training/identity/same_run.ipynb #1081a68f
 # As in `Config.hash`.
 _MAY_CHANGE = {"preload", "test", "on_bad_image", "timeout", "keep_checkpoints", "save_minutes", "worker_images"}
+_MAY_CHANGE |= {"compile"}
 _OUTER_STEP = "outer_lr", "outer_momentum"
 
 
