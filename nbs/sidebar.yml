@@ -160,6 +160,8 @@ website:
           - distributed/wrapper/optimizer_hooks.ipynb
           - distributed/wrapper/evaluation.ipynb
           - distributed/wrapper/teacher_passes.ipynb
+          - distributed/wrapper/module_copies.ipynb
+          - distributed/wrapper/distributed_checkpoint.ipynb
           - distributed/wrapper/optimizer_buckets.ipynb
           - distributed/wrapper/weight_edits.ipynb
           - distributed/wrapper/loaded_weights.ipynb

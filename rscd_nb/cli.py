@@ -299,6 +299,7 @@ def run_command(
     resumes: Annotated[bool, typer.Option("--resumes", description="The script resumes from its checkpoints: restart it when a machine joins, even without a SIGTERM handler.")] = False,
     method: Annotated[Optional[str], typer.Option(metavar="NAME", description="Identical replicas: ddp (All-Reduce), ddp-machines (hierarchical All-Reduce), powersgd. Local replicas: gossip (default), local-sgd, diloco, decent-dp.")] = None,
     bucket_cap_mb: Annotated[Optional[float], typer.Option("--bucket-cap-mb", "--bucket-mb", metavar="MIB", description="Bucket size (default: one bucket). Buckets are mixed layer by layer.", ge=0)] = None,
+    overlap: Annotated[Optional[int], typer.Option(metavar="N", description="Steps until an exchange is mixed (gossip, diloco). With gossip it selects a stream on a fixed schedule, such as the one that auto has logged.", ge=0)] = None,
 ):
     """Run an unmodified DDP script with gossip. Prints time and bytes per step at the end.
 
@@ -317,7 +318,7 @@ def run_command(
     with fast_imports():
         from rscd_nb.scripts.run import check_script, parse_interval, plan_for, run_plan, workers_here
 
-    options = {"compression": compression, "compression_rank": compression_rank, "topology": topology, "order": order, "sync_every": parse_interval(sync_every), "rounds_per_step": rounds_per_step, "timeout": timeout, "bucket_cap_mb": bucket_cap_mb}
+    options = {"compression": compression, "compression_rank": compression_rank, "topology": topology, "order": order, "sync_every": parse_interval(sync_every), "overlap": overlap, "rounds_per_step": rounds_per_step, "timeout": timeout, "bucket_cap_mb": bucket_cap_mb}
     given = {name: value for name, value in options.items() if value is not None} | ({"correct_noise": False} if uncorrected else {})
     if ddp and method not in (None, "ddp"):
         raise UserError(f"--ddp and --method {method} name two methods; leave one out.")

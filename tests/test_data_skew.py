@@ -13,6 +13,8 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 
 from rscd_nb import parallelize
+from rscd_nb.benchmarks.language import texts
+from rscd_nb.models.gpt import GPT
 
 os.environ["CUDA_VISIBLE_DEVICES"] = ""  # there may be more workers than GPUs
 
@@ -87,6 +89,47 @@ def test_resumed_before_the_fallback():
     for load, state in zip((resumed.load_state_dict, optimizer.load_state_dict, resumed.load_gossip_state_dict), saved):
         load(state)
     assert torch.equal(state_of(train(resumed, optimizer, SORTED, range(11, 18), batch=64)), state_of(model))
+
+
+class OnSparse(nn.Linear):
+    def forward(self, words):
+        if isinstance(words, list):
+            words = torch.zeros(len(words), 4000).scatter_(1, torch.tensor(words), 1.0)
+        return super().forward(words.to_dense())
+
+
+@pytest.mark.slow
+@on_workers(2)
+def test_form_of_the_inputs():
+    """Bags of words are mostly zeros, and may be given as sparse tensors or as lists of their words."""
+    for form in ("dense", "sparse", "lists"):
+        model = parallelize(OnSparse(4000, 10))
+        optimizer = OPTIMIZERS["adamw"](model.parameters())
+        for _ in range(33):
+            words, labels = torch.randint(4000, (32, 10)), torch.randint(5, (32,)) + 5 * dist.get_rank()
+            bags = torch.zeros(32, 4000).scatter_(1, words, 1.0)
+            optimizer.zero_grad()
+            inputs = {"dense": bags, "sparse": bags.to_sparse(), "lists": words.tolist()}[form]
+            cross_entropy(model(inputs), labels).backward()
+            optimizer.step()
+        assert has_fallen_back(model), form
+
+
+@pytest.mark.slow
+@on_workers(4)
+def test_ranks_that_read_one_corpus_in_order():
+    text = texts()[0]
+    for seed in range(10, 16):
+        torch.manual_seed(seed)
+        model = parallelize(GPT(context=32, width=32, depth=1, heads=2))
+        first = int(torch.randint(len(text), ())) + dist.get_rank() * len(text) // 4
+        optimizer = OPTIMIZERS["adamw"](model.parameters())
+        for step in range(65):
+            rows = text[(first + 32 * (8 * step + torch.arange(8)[:, None]) + torch.arange(33)) % len(text)]
+            optimizer.zero_grad()
+            cross_entropy(model(rows[:, :-1]), rows[:, 1:]).backward()
+            optimizer.step()
+        assert not has_fallen_back(model), seed
 
 
 def check_iid_shards(seeds, steps):

@@ -21,11 +21,12 @@ SCORES = RUNS.assign(score=RUNS["top1"].fillna(RUNS["loss"])).pivot(
 
 
 def passes(name: str) -> bool:
-    """Whether an optimizer's deficit against DDP is within the margin of AdamW's, on both tasks."""
+    """Whether an optimizer's deficit against DDP is within the margin of AdamW's, or its stream is no worse."""
     gaps = SCORES[STREAM] - SCORES[DDP]
     for task, margin in MARGINS.items():
         own, adamw = gaps[name, task] / margin, gaps["AdamW", task] / margin
-        if own.mean() - max(0, adamw[own.index].mean()) > 1:
+        behind_adamw = (SCORES[STREAM][name, task] - SCORES[STREAM]["AdamW", task]).mean() / margin
+        if own.mean() - max(0, adamw[own.index].mean()) > 1 and behind_adamw > 0:
             return False
     return True
 

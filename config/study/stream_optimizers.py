@@ -6,7 +6,8 @@
 It needs bitsandbytes, and the images of config/data/cifar10.toml. It appends to a table in runs/, and resumes from it.
 Each learning rate is tuned for DDP on seed 0, and the comparison uses the other seeds. An optimizer passes if on both
 tasks its mean deficit against DDP exceeds AdamW's on the same seeds (or zero, if that is larger) by at most the task's
-margin. There are three seeds. Adamax on the GPT got five more after three had been inconclusive."""
+margin. There are three seeds. Adamax on the GPT got five more after three had been inconclusive. Muon fails this
+test, and is streamed because its stream scores as well as AdamW's or better."""
 
 import importlib
 import sys

@@ -163,6 +163,8 @@ class DecentDP(Parallel):
         for p in self.parameters:  # the library does not support transposed weights
             if not (p.is_contiguous() or p.ndim == 4 and p.is_contiguous(memory_format=torch.channels_last)):
                 p.data = p.data.contiguous()
+            if cfg.compile and p.is_contiguous():  # the strides that a 1x1 convolution will have in its bucket
+                p.data = p.data.view(-1).view(p.shape)
         with new_groups_wait(message_timeout(cfg.timeout, backend_for(world.device))):
             self._ddp = DecentralizedDataParallel(
                 self.model,

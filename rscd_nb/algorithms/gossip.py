@@ -267,7 +267,8 @@ class Gossip(Parallel):
         with record_function("step/update"):
             self.engine.before_update([bucket], has_gradients=has_gradients)
             if has_gradients:
-                self.update(bucket)
+                with self.engine.limited_rate(bucket.optimizer, bucket):
+                    self.update(bucket)
             self.engine.after_update([bucket])
 
     def _skip(self, bucket: Bucket) -> None:

@@ -91,9 +91,11 @@ class Update:
         self.optimizers = [make_optimizer(list(w.named_parameters()), cfg, exempt, alone) for w in workers]
         self.schedules = [make_scheduler(o, cfg, steps_per_epoch) for o in self.optimizers]
 
-    def __call__(self) -> None:
-        "Step every optimizer and scheduler, and clear the gradients."
+    def __call__(self, limit: float = math.inf) -> None:
+        "Step every optimizer, with a learning rate of at most `limit`. Then clear the gradients, and schedule."
         for optimizer, schedule in zip(self.optimizers, self.schedules):
+            for group in optimizer.param_groups:
+                group["lr"] = min(group["lr"], limit)  # until the scheduler's step
             optimizer.step()
             optimizer.zero_grad()
             schedule.step()
@@ -320,6 +322,15 @@ def _outer_step(cfg: TrainConfig, rates: list[float]) -> tuple[float, float, flo
     before, now = sum(rates[-2 * n : -n]), sum(rates[-n:])
     return 1 + done * (outer_lr - 1), done * beta, max(0, done * beta - now / before) if before else 0.0
 
+
+def _limit(cfg: TrainConfig, rates: list[float], phase: int) -> float:
+    "SGD's learning rate is at most its peak, over the gain of the first fragment's latest default outer step."
+    if cfg.optimizer != "sgd" or (cfg.outer_lr, cfg.outer_momentum) != (None, None):
+        return math.inf
+    sent_in = len(rates) - (len(rates) - phase) % cfg.sync_every
+    outer_lr, beta, _ = _outer_step(cfg, rates[: max(1, sent_in)])
+    return max(rates) / max(1, outer_lr / (1 - beta))
+
 # %% ../../nbs/algorithms/reference.ipynb #150060a1
 def diloco(
     workers: list[nn.Module],
@@ -355,7 +366,7 @@ def diloco(
         for k in [k for k in pending if (t - cfg.overlap) % cfg.sync_every == phases[names[k]]]:
             outer(k)
         rates.append(update.optimizers[0].param_groups[0]["lr"])
-        update()
+        update(_limit(cfg, rates, phases[names[-1]]))
         for k, name in enumerate(names):
             if t % cfg.sync_every == phases[name]:
                 outer_lr, beta, excess = _outer_step(cfg, rates)

@@ -47,7 +47,7 @@ METHODS = {
         "gossip",
         ("#0072B2", "#003F66", "#4F8FC0", "#2B4FA8", "#1B5A7A"),
         settings={"strategy": "gossip", "wire": "int2", "order": "atc", "correct_noise": True},
-        options=(*_PERIODIC, "compression_rank", "bucket_cap_mb", "topology", "order", "rounds_per_step", "correct_noise"),
+        options=(*_PERIODIC, "overlap", "compression_rank", "bucket_cap_mb", "topology", "order", "rounds_per_step", "correct_noise"),
         wrapper="GossipDataParallel",
     ),
     "local-sgd": MethodSpec(
@@ -62,7 +62,7 @@ METHODS = {
         "DiLoCo",
         ("#D983A6", "#E3B3CE", "#A85585"),
         settings={"strategy": "diloco", "wire": DEFAULTS["diloco"]["compression"], "sync_every": DEFAULTS["diloco"]["sync_every"]},
-        options=_PERIODIC,
+        options=(*_PERIODIC, "overlap"),
         wrapper="DiLoCoDataParallel",
         defaults=DEFAULTS["diloco"],
     ),

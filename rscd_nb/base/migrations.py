@@ -110,6 +110,10 @@ def _bucket_2(bucket: State) -> State:
     in_flight = [[*fragment[:6], None] for fragment in stream["in_flight"]]
     return bucket | {"stream": stream | {"in_flight": in_flight, "steps": None}}
 
+# %% ../../nbs/base/migrations.ipynb #9cb1662d
+def _bucket_3(bucket: State) -> State:
+    return bucket | {"rates": bucket["rates"] and bucket["rates"] | {"peaks": None, "is_limited": False}}
+
 # %% ../../nbs/base/migrations.ipynb #1a622190
 def _error_feedback_1(state: State) -> State:
     state = _with_defaults(state, feedback={"shards": {}, "scale": None}, ranges={})
@@ -154,7 +158,12 @@ def _gossip_state_2(state: State) -> State:
     return state | {"buckets": [list(map(_bucket_2, of_optimizer)) for of_optimizer in state["buckets"]]}
 
 
-GOSSIP_FORMAT = StoredFormat([_gossip_state_1, _gossip_state_2])
+def _gossip_state_3(state: State) -> State:
+    buckets = [list(map(_bucket_3, of_optimizer)) for of_optimizer in state["buckets"]]
+    return state | {"buckets": buckets, "loop": state["loop"] | {"trains_in_eval_mode": True}}  # it may have
+
+
+GOSSIP_FORMAT = StoredFormat([_gossip_state_1, _gossip_state_2, _gossip_state_3])
 
 # %% ../../nbs/base/migrations.ipynb #f6df9153
 def _random_state_1(state: State | list) -> State:
@@ -220,6 +229,8 @@ def _checkpoint_3(state: State) -> State:
     "In fp16, all workers skipped a step together."
     if "loss_scale" in state:  # a custom strategy may have left it out
         state = state | {"loss_scale": state["loss_scale"] | {"is_local": False}}
+    if state.keys() >= {"buckets", "bytes_sent"}:
+        state = state | {"buckets": list(map(_bucket_3, state["buckets"]))}
     if state.keys() >= {"draws", "workers"}:
         state = state | {"workers": list(map(_checkpoint_3, state["workers"]))}
     if state.keys() >= {"draws", "one"}:

@@ -140,6 +140,36 @@ class _Call:
     def __reduce__(self) -> tuple[type, tuple]:
         return type(None), ()
 
+# %% ../../nbs/base/torch_patches.ipynb #7812038a
+class _CallOnce(_Call):
+    def __init__(self, module: Any, tell: Callable[[Any, tuple, dict], None]) -> None:
+        self.module, self.tell, self.pid = weakref.ref(module), tell, os.getpid()
+        self.compiled = module._compiled_call_impl
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        import torch
+
+        module: Any = self.module()
+        if not (torch.compiler.is_compiling() or torch.jit.is_tracing()):
+            module._compiled_call_impl = self.compiled
+            if self.pid == os.getpid():
+                self.tell(module, args, kwargs)
+        return (self.compiled or module._call_impl)(*args, **kwargs)
+
+
+def on_next_call(module: Any, tell: Callable[[Any, tuple, dict], None]) -> None:
+    "Call `tell(module, args, kwargs)` before the module's next call."
+    if not isinstance(module._compiled_call_impl, _CallOnce):
+        vars(module)["_compiled_call_impl"] = _CallOnce(module, tell)
+
+# %% ../../nbs/base/torch_patches.ipynb #1328ac63
+def wrap_distributed_save(around_save: Callable, around_assign: Callable) -> None:
+    "Have `torch.distributed.checkpoint` call `around_save(save, ...)` and `around_assign(assign, plans, ...)`."
+    from torch.distributed.checkpoint import default_planner, state_dict_saver
+
+    _wrap(state_dict_saver, "_save_state_dict", around_save)
+    _wrap(default_planner, "dedup_save_plans", around_assign)
+
 # %% ../../nbs/base/torch_patches.ipynb #c8885461
 def backward_pass_reader() -> Callable[[], int]:
     "Return the function that gives torch's number of the running backward pass, or -1."

@@ -46,6 +46,7 @@ from rscd_nb.distributed.replica.options import (
 from .replica.step_parts import OuterStep
 from .topology import Topology
 from .wrapper.ddp_interface import DDPInterface, original_ddp, take_attributes
+from .wrapper.distributed_checkpoint import save_as_mean
 from .wrapper.loaded_weights import weights_loaded
 from .wrapper.loop_monitor import LoopMonitor, WithoutBatches
 
@@ -210,6 +211,7 @@ class GossipDataParallel(DDPInterface):
         vars(self).update(of_ddp)
         take_attributes(self, original_ddp(module, self.process_group, **of_ddp))
         self._monitor_loop()
+        save_as_mean(self)
         if init_sync:
             self.monitor.loaded.note_start()
 

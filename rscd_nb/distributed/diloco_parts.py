@@ -251,6 +251,12 @@ class DiLoCoStep(OuterStep):
             return None
         return rates.excess_momentum(momentum, departure.span, self._factors(bucket))
 
+    def gain(self, bucket: GossipBucket) -> float:
+        if not self._default_rates(bucket) or type(self).apply is not DiLoCoStep.apply:
+            return 1.0
+        factors = self._factors(bucket)
+        return max(1.0, (factors.outer_lr or 1.0) / (1 - (factors.outer_momentum or 0.0)))
+
     def moves_alone(self, bucket: GossipBucket) -> bool:
         return self._factors(bucket, is_warm=True).has_outer_step and bucket.rates is not None
 

@@ -28,7 +28,7 @@ from loguru import logger
 from torch.distributed.elastic.multiprocessing.errors import get_error_handler
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
-from torch.optim.optimizer import register_optimizer_step_post_hook
+from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 from ..base.signals import outlive_terminal
 from rscd_nb.base.torch_patches import (
@@ -234,6 +234,18 @@ def _refuse_more_workers(*args: Any, **kwargs: Any) -> NoReturn:
     )
 
 
+def _refuse_sharded(watch: _Watch, optimizer: Optimizer, args: tuple, kwargs: dict) -> None:
+    "Refuse a script whose first step is of weights that FSDP has sharded."
+    if watch.models or watch.steps():
+        return
+    marks = "device_mesh", "_is_flat_param", "_fsdp_flattened"  # of FSDP2's DTensor, and of FSDP1
+    if any(hasattr(p, mark) for group in optimizer.param_groups for p in group["params"] for mark in marks):
+        raise UserError(
+            "the script shards its model with FSDP or tensor parallelism, but rscd run needs the whole model on each "
+            "worker; wrap it in DistributedDataParallel instead, or start the script with torchrun."
+        )
+
+
 def _make_and_tell(watch: _Watch, make: Callable, model: Any, /, *args: Any, **kwargs: Any) -> None:
     "Have a new model be watched, but for one that another makes inside."
     is_outer, watch.is_making = not watch.is_making, True
@@ -267,6 +279,8 @@ def _watch_models(plan: Plan) -> _Watch:
         wrap_collective("init_process_group", partial(init_without_nccl, plan.nccl_conflict))
     if plan.is_alone:
         wrap_collective("init_process_group", init_alone)
+    if plan.name != "ddp" or plan.save_mean or plan.trial:
+        register_optimizer_step_pre_hook(partial(_refuse_sharded, watch))
     register_optimizer_step_post_hook(watch.stepped)
     if plan.trial:
         GradientRanges.allows_long_calibration = False  # its bf16 steps would be timed as those of int4

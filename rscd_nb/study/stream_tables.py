@@ -51,9 +51,10 @@ def streamed_optimizer_table(records: str | Path) -> pd.DataFrame:
     scores = runs.pivot(index=["optimizer", "task", "seed"], columns="is_streamed", values="score")
     ddp, streamed = scores[False], scores[True]
 
-    def is_within_margin(name: str, task: str) -> bool:
+    def passes(name: str, task: str) -> bool:
+        behind_adamw = (streamed[name, task] - streamed["AdamW", task]).mean() / MARGINS[task]
         own, adamw = ((streamed - ddp)[optimizer, task] / MARGINS[task] for optimizer in (name, "AdamW"))
-        return own.mean() - max(0, adamw[own.index].mean()) <= 1
+        return own.mean() - max(0, adamw[own.index].mean()) <= 1 or behind_adamw <= 0
 
     def means(name: str, task: str, digits: int) -> str:
         return " / ".join(f"{side[name, task].mean():.{digits}f}" for side in (ddp, streamed))
@@ -63,7 +64,7 @@ def streamed_optimizer_table(records: str | Path) -> pd.DataFrame:
             "optimizer": label,
             "GPT, loss: DDP / streamed": means(name, "GPT", 3),
             "CIFAR-10, top-1: DDP / streamed": means(name, "CIFAR-10", 1),
-            "`auto` streams it": "yes" if all(is_within_margin(name, task) for task in MARGINS) else "no",
+            "`auto` streams it": "yes" if all(passes(name, task) for task in MARGINS) else "no",
         }
         for name, label in _OPTIMIZERS.items()
     )

@@ -191,7 +191,7 @@ class Trainer:
         return self.progress.epochs >= self.cfg.epochs or self.parallel.steps == self.cfg.max_steps
 
     def set_train_mode(self) -> None:
-        "Call `model.train()`, and compile if configured. After `fix_bn` epochs, BatchNorm keeps the averaged model's statistics."
+        "Call `model.train()`, and compile. After `fix_bn` epochs, BatchNorm keeps the averaged model's statistics."
         self._epoch_starts.append(start := (self.progress.epochs, self.parallel.steps))
         if self.progress.batches >= self.run.plan.steps_per_epoch and self._epoch_starts.count(start) > 1:
             raise loop_error("train_epoch", "did not call progress.finish_epoch")

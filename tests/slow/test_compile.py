@@ -33,7 +33,8 @@ MODELS = """from torch import nn
 class Net(nn.Module):
     def __init__(self, num_classes):
         super().__init__()
-        self.features = nn.Sequential(nn.Conv2d(3, 8, 4, 4, bias=False), nn.BatchNorm2d(8), nn.Tanh(), nn.Flatten())
+        convolutions = nn.Conv2d(3, 8, 4, 4, bias=False), nn.Conv2d(8, 8, 1, bias=False)
+        self.features = nn.Sequential(*convolutions, nn.BatchNorm2d(8), nn.Tanh(), nn.Flatten())
         self.head = nn.Sequential(nn.Dropout(0.2), nn.Linear(128, num_classes))
 
     def forward(self, x):

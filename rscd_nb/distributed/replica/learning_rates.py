@@ -8,14 +8,16 @@ __all__ = []
 # %% ../../../nbs/distributed/replica/learning_rates.ipynb #3f6a9522
 import math
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Generator, Sequence
+from contextlib import ExitStack, contextmanager
+from copy import copy
 from itertools import chain
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
-from torch.optim import Optimizer
+from torch.optim import ASGD, SGD, Optimizer
 from torch.utils._pytree import tree_map_only
 
 from rscd_nb.distributed.compression import BLOCK, lay_out
@@ -56,6 +58,30 @@ def _excess(rates: list[Rate], beta: float) -> Rate:
         return torch.as_tensor(beta - now / before).nan_to_num_(0, 0, 0).clamp_(min=0)
     return max(0.0, beta - now / before) if before else 0.0
 
+# %% ../../../nbs/distributed/replica/learning_rates.ipynb #2f217a52
+_limited: set[int] = set()  # the ids of parameter groups; one may hold the weights of several models
+
+
+def _pick(choose: Callable, first: Rate, second: Rate) -> Rate:
+    "`min` or `max`, without reading a tensor."
+    if isinstance(first, Tensor) or isinstance(second, Tensor):
+        rates = _as_tensor([first, second])
+        return rates.amin() if choose is min else rates.amax()
+    return choose(first, second)
+
+
+@contextmanager
+def _at_most(group: dict[str, Any], limit: Rate) -> Generator[None]:
+    given = group["lr"]
+    group["lr"] = replacement = _pick(min, _rate_of(group), limit)
+    _limited.add(id(group))
+    try:
+        yield
+    finally:
+        _limited.discard(id(group))
+        if group["lr"] is replacement:  # after a step that raised, a scheduler may have come first
+            group["lr"] = given
+
 # %% ../../../nbs/distributed/replica/learning_rates.ipynb #08b4e4a6
 class LearningRates:
     "The learning rates of a bucket's parameters in the last two intervals."
@@ -67,6 +93,8 @@ class LearningRates:
         self._groups = [0] * len(params)  # the index of each parameter's group
         self._history: list[dict[int, Rate]] = []  # for each step, by group
         self.has_momentum: bool | None = None  # whether the first optimizer began with a momentum of 0.75 or more
+        self.peaks: dict[int, Rate] | None = {}  # of SGD, by group; None: a state of 0.10.0 or earlier, without a limit
+        self.is_limited = False  # whether the latest step had one
 
     def follow(self, optimizer: Optimizer) -> None:
         "Read the rates from this optimizer from now on."
@@ -74,6 +102,7 @@ class LearningRates:
         groups = [index.get(id(p), 0) for p in self._params]
         earlier = dict(zip(groups, self._groups))
         self._history = [{new: rates[old] for new, old in earlier.items()} for rates in self._history]
+        self.peaks = self.peaks and {new: self.peaks[old] for new, old in earlier.items() if old in self.peaks}
         self._optimizer, self._groups = weakref.ref(optimizer), groups
         if self.has_momentum is None:
             self.has_momentum = all(_momentum_of(group) >= 0.75 for group in optimizer.param_groups)
@@ -85,6 +114,18 @@ class LearningRates:
         else:
             self._history += self._history[-1:]
         del self._history[: -2 * interval]
+
+    @contextmanager
+    def limited(self, optimizer: Optimizer, gain: float) -> Generator[None]:
+        "Inside the block, SGD's learning rates are at most their peaks over the gain of the outer step."
+        self.is_limited = self.peaks is not None and isinstance(optimizer, (SGD, ASGD))
+        with ExitStack() as stack:
+            for k in set(self._groups) & set(range(len(optimizer.param_groups))) if self.is_limited else ():
+                group = optimizer.param_groups[k]
+                if self.peaks is not None and id(group) not in _limited:
+                    self.peaks[k] = _pick(max, self.peaks.get(k, 0.0), _rate_of(group))
+                    stack.enter_context(_at_most(group, self.peaks[k] / gain))
+            yield
 
     def excess_momentum(
         self,
@@ -127,12 +168,15 @@ class LearningRates:
         return table.take(torch.from_numpy(index).to(table.device, non_blocking=True))
 
     def state_dict(self) -> dict[str, Any]:
-        "The rates, the group of each parameter, and `has_momentum`."
-        return {"groups": self._groups, "history": list(self._history), "has_momentum": self.has_momentum}
+        "The rates, the group of each parameter, and what is known of the optimizer."
+        flags = {"has_momentum": self.has_momentum, "peaks": copy(self.peaks), "is_limited": self.is_limited}
+        return {"groups": self._groups, "history": list(self._history)} | flags
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         "Restore the result of `state_dict`."
         self._groups, self.has_momentum = state["groups"], state["has_momentum"]
+        self.peaks = tree_map_only(Tensor, lambda t: t.to(self._params[0].device), state["peaks"])
+        self.is_limited = state["is_limited"]
         self._history = list(tree_map_only(Tensor, lambda t: t.to(self._params[0].device), state["history"]))
         if optimizer := self._optimizer():
             self.follow(optimizer)

@@ -9,7 +9,7 @@ __all__ = []
 import platform
 import re
 from collections.abc import Generator, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cache, partial
 from itertools import chain
 from typing import Any, Protocol, Self
@@ -237,6 +237,10 @@ class LocalReplica:
     def may_wait(self, is_training: bool) -> bool:
         "Return whether a forward pass may wait for peers. A machine's workers wait together; one may evaluate alone."
         return not self.workers.machine or (is_training and torch.is_grad_enabled())
+
+    def limited_rate(self, optimizer: Optimizer, bucket: GossipBucket) -> AbstractContextManager:
+        "Return a context for an optimizer's step, which keeps the outer step from raising SGD's learning rate."
+        return bucket.rates.limited(optimizer, self.outer_step.gain(bucket)) if bucket.rates else nullcontext()
 
     def count_step(self, bucket: GossipBucket) -> None:
         "Count a step of a bucket. Those of the first bucket are timed."

@@ -206,6 +206,10 @@ class OuterStep(Part, ABC):
         "Return the momentum that the message of these weights is to cancel, or None."
         return None
 
+    def gain(self, bucket: GossipBucket) -> float:
+        "Return the factor by which a default step multiplies steady progress. It limits SGD's learning rate."
+        return 1.0
+
     def moves_alone(self, bucket: GossipBucket) -> bool:
         "Return whether the step changes the weights of a replica that has no peers."
         return True

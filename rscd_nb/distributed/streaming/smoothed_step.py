@@ -48,6 +48,15 @@ class Factors(NamedTuple):
         ceiling = min(1.0, (math.sqrt(replicas) - 1) / (math.sqrt(8) - 1))
         return cls(warm * -0.3 * rare, warm * (1.5 + 1.3 * rare), ceiling, floor)
 
+    def unguarded(self) -> Factors:
+        "Return the factors with the largest gain, whatever the alignment."
+        return self._replace(floor=max(self.floor, self.ceiling))
+
+    @property
+    def largest_total(self) -> float:
+        "The most that the anchor moves in units of a steady `g`."
+        return 1 + max(self.floor, self.ceiling) * (self.of_change + self.of_momentum)
+
     def gain(self, alignment: Tensor) -> Tensor:
         "Return the gain without its warm-up, which the factors contain."
         low, high = _ALIGNED

@@ -22,6 +22,7 @@ MAX_ERROR, IDLE_ERROR = 8.0, 3.0  # in units of the progress: above them, the bo
 TYPICAL_LARGEST = 2.3 / BLOCK**0.5  # the largest of 32 normal values, over the norm of a block of them
 EDITED = 3.0  # an agreement that no measurement reaches; such a block neither is boosted nor fades
 TINY = 1e-30
+WARM_UP = 200  # steps
 
 
 def gain_after(
@@ -29,7 +30,7 @@ def gain_after(
     is_adaptive: bool,  # whether it divides by a second moment, which noise inflates
 ) -> float:
     "The gain with full boost. It starts at 1, because the first changes of a training are large."
-    return 1 + 0.5 * min(1.0, steps / 200) + 2 * min(1.0, steps / 1800) * is_adaptive
+    return 1 + 0.5 * min(1.0, steps / WARM_UP) + 2 * min(1.0, steps / 1800) * is_adaptive
 
 
 class SparseState(NamedTuple):

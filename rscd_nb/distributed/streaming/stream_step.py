@@ -13,11 +13,11 @@ from torch import Tensor
 from rscd_nb.distributed.compression import BLOCK
 from rscd_nb.distributed.engine import outer_step
 from rscd_nb.distributed.replica.bucket import GossipBucket
-from rscd_nb.distributed.replica.schedule import Schedule
+from rscd_nb.distributed.replica.schedule import ADAPTIVE_WARM_UP, Schedule
 from rscd_nb.distributed.replica.step_parts import Departure, Engine, OuterStep
 from rscd_nb.distributed.streaming.adaptive_step import adaptive_step, adaptive_step_on_cpu, mean_and_variance
 from rscd_nb.distributed.streaming.smoothed_step import Factors, apply_smoothed, decays
-from rscd_nb.distributed.streaming.sparse_rule import SparseState, mix_in_operations
+from rscd_nb.distributed.streaming.sparse_rule import WARM_UP, SparseState, mix_in_operations
 from rscd_nb.distributed.streaming.stream import FragmentMean, sparse_state, stream_of
 
 # %% ../../../nbs/distributed/streaming/stream_step.ipynb #86f02ca1
@@ -65,10 +65,8 @@ class StreamStep(OuterStep):
 
     def apply(self, bucket: GossipBucket, mean: FragmentMean) -> None:
         if selection := mean.fragment.selection:
-            every, replicas = mean.schedule.sync_every, self.engine.workers.models
-            has_momentum = bool(bucket.rates and bucket.rates.has_momentum)
-            factors = Factors.after(stream_of(bucket).steps or 0, every, replicas, has_momentum)
-            beta = decays(selection.intervals, every, replicas)
+            factors = self._factors(bucket, mean.schedule)
+            beta = decays(selection.intervals, mean.schedule.sync_every, self.engine.workers.models)
             self._prepare_smoothed(bucket, mean.references)
             apply_smoothed(bucket, selection, mean.references, mean.fragment.sent, mean.change(), factors, beta)
         elif mean.fragment.format.is_sparse:
@@ -77,6 +75,24 @@ class StreamStep(OuterStep):
             apply_adaptive(bucket, mean)
         else:
             apply_nesterov(bucket, mean)
+
+    def _factors(self, bucket: GossipBucket, schedule: Schedule) -> Factors:
+        rates, steps = bucket.rates, stream_of(bucket).steps or 0
+        factors = Factors.after(
+            steps, schedule.sync_every, self.engine.workers.models, bool(rates and rates.has_momentum)
+        )
+        return factors.unguarded() if rates and rates.is_limited else factors
+
+    def gain(self, bucket: GossipBucket) -> float:
+        schedule, replicas = self.engine.schedule.settings(bucket), self.engine.workers.models
+        if stream_of(bucket).is_by_size(bucket, schedule):
+            return self._factors(bucket, schedule).largest_total
+        if schedule.outer_lr is not None or not schedule.has_outer_step or not self.reads_selections:
+            return 1.0
+        # The sparse rule and the adaptive step choose a gain for each block. These are typical of noisy training.
+        if schedule.compression == "sparse":
+            return 1 + (min(3, replicas) - 1) * min(1.0, bucket.steps / WARM_UP)
+        return 1 + (replicas == 2) * min(1.0, stream_of(bucket).position.cycle / ADAPTIVE_WARM_UP)
 
     def settings(self, bucket: GossipBucket, departure: Departure) -> Schedule:
         schedule = departure.schedule

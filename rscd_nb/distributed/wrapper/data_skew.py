@@ -7,7 +7,8 @@ __all__ = []
 
 # %% ../../../nbs/distributed/wrapper/data_skew.ipynb #52a1e77a
 import math
-from collections.abc import Sequence
+import zlib
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from typing import Any
 
@@ -15,36 +16,64 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from rscd_nb.distributed.wrapper.input_history import input_tensors
-
 # %% ../../../nbs/distributed/wrapper/data_skew.ipynb #9e9fa2c4
-_ELEMENTS, _MOST_ROWS = 32, 2**14
+_MOST_ROWS, _MOST_BATCHES, _DEPTH = 2**14, 3, 6
 _DTYPES = {torch.bool, torch.uint8, torch.int8, torch.int16, torch.int32, torch.int64}
 _DTYPES |= {torch.float16, torch.bfloat16, torch.float32, torch.float64}
 
 
-@lru_cache(16)
-def _hash_tables(rows: int, columns: int, device: torch.device) -> tuple[Tensor, Tensor]:
-    "Return the indices of the elements that are hashed, and a multiplier for each of their columns."
-    random = np.random.default_rng(0)
-    chosen = random.choice(columns, min(columns, _ELEMENTS), replace=False)
-    places, multipliers = np.arange(rows)[:, None] * columns + chosen, random.integers(2**26, size=len(chosen)) | 1
-    return torch.from_numpy(places).to(device), torch.from_numpy(multipliers).to(device)
+@lru_cache(4)
+def _multipliers(size: int, device: torch.device) -> Tensor:
+    return torch.from_numpy(np.random.default_rng(0).integers(2**62, size=size) | 1).to(device, non_blocking=True)
 
 
 def _hash_rows(x: Tensor) -> Tensor:  # (len(x),) int64
-    places, multipliers = _hash_tables(len(x), x.numel() // len(x), x.device)
-    return (x.detach().take(places).float().view(torch.int32) * multipliers).sum(1)
+    "Sum the bits of each row's elements, times a random number for each column. The sums wrap around."
+    if x.is_nested:
+        return torch.cat([_hash_rows(row[None]) for row in x.unbind()])
+    if x.layout != torch.strided:
+        x = x.to_sparse_coo().coalesce()
+        terms = x.values().float().view(torch.int32) * (x.indices()[1:].sum(0) * 2654435761 + 1) ** 3
+        return terms.new_zeros(len(x)).index_add_(0, x.indices()[0], terms)
+    multipliers = _multipliers(math.prod(x.shape[1:]), x.device).view(x.shape[1:])
+    return (x.float().view(torch.int32) * multipliers)[..., None].sum(list(range(1, x.ndim + 1)))
+
+# %% ../../../nbs/distributed/wrapper/data_skew.ipynb #5f38510c
+def _is_plain(value: Any) -> bool:
+    "Whether a value is a text or a number, or a list of these, judging by its first element."
+    if isinstance(value, (list, tuple)):
+        return not value or _is_plain(value[0])
+    return isinstance(value, (str, bytes, int, float))
 
 
-def hash_examples(inputs: Any) -> Tensor | None:  # (examples,) int64
-    "Return a hash of each example in the inputs of a forward pass, or None if they have no batch of dense tensors."
-    dense = [x for x in input_tensors(inputs) if x.layout == torch.strided and not x.is_nested and x.dtype in _DTYPES]
-    dense = [x for x in dense if x.ndim and x.numel()]
-    if not dense or len(dense[0]) > _MOST_ROWS:
+def _batches_in(value: Any, depth: int = _DEPTH) -> Iterator[Tensor]:
+    "Yield the batches in an argument, as tensors with a row for each example."
+    if isinstance(value, Tensor):
+        is_hybrid = value.layout != torch.strided and not value.is_nested and value.dense_dim()
+        if value.dtype in _DTYPES and value.ndim and value.numel() and not is_hybrid:
+            yield value.detach()
+    elif isinstance(value, np.ndarray) and value.dtype.kind in "biuf":
+        yield from _batches_in(torch.from_numpy(np.array(value, np.float32)))
+    elif isinstance(value, np.ndarray):
+        yield from _batches_in(value.tolist(), depth)
+    elif isinstance(value, (list, tuple)) and value and _is_plain(value):
+        yield torch.tensor([zlib.crc32(repr(one).encode()) >> 8 for one in value[: _MOST_ROWS + 1]], device="cpu")
+    elif depth and isinstance(value, (list, tuple)):
+        for one in value:
+            yield from _batches_in(one, depth - 1)
+    elif depth and not callable(value):
+        members = value if isinstance(value, Mapping) else getattr(value, "__dict__", {})
+        for one in members.values():
+            yield from _batches_in(one, depth - 1)
+
+
+def hash_examples(arguments: Iterable[Any]) -> Tensor | None:  # (examples,) int64
+    "Return a hash of each example in the arguments of a forward pass, or None if they have no batch."
+    found = [batch for argument in arguments for batch in _batches_in(argument)]
+    if not found or (rows := (largest := max(found, key=Tensor.numel)).size(0)) > _MOST_ROWS:
         return None
-    first, *others = [_hash_rows(x) for x in dense if (len(x), x.device) == (len(dense[0]), dense[0].device)][:3]
-    return sum(others, first)
+    alike = [x for x in found if x is not largest and (x.size(0), x.device) == (rows, largest.device)]
+    return sum(map(_hash_rows, alike[: _MOST_BATCHES - 1]), _hash_rows(largest))
 
 # %% ../../../nbs/distributed/wrapper/data_skew.ipynb #3bc5237a
 def _summary_of_tensor(
@@ -77,6 +106,7 @@ def summarize(
 
 # %% ../../../nbs/distributed/wrapper/data_skew.ipynb #e4c8eabb
 _LOG_ODDS, _LEAST_SKEW = 12, 0.1
+_LEAST_COSINE, _LEAST_EARLY_COSINE, _EARLY_PASSES = 0.8, 0.95, 16
 _FEWEST_EXAMPLES = 14  # per rank; fewer may all have one label by chance
 
 
@@ -86,15 +116,17 @@ def _bias(means: np.ndarray) -> np.ndarray:  # (ranks, elements)
     return means - np.outer(np.clip(means @ mean / (mean @ mean or 1.0), 0, len(means)), mean)
 
 
-def _skew(tensors: Sequence[dict[str, Any]], steps: int) -> tuple[float, float]:
-    "Return a tensor's skew from the summaries of all ranks, and the quantile `c`."
+def _skew(tensors: Sequence[dict[str, Any]], steps: int) -> tuple[float, float, float]:
+    "Return a tensor's skew from the summaries of all ranks, the quantile `c`, and the cosine."
     n, trace, square = len(tensors), *(sum(each[key] for each in tensors) for key in ("trace", "square"))
     first, second = np.stack([np.array(each["means"]) * each["unit"] for each in tensors], 1)
-    covariance = float((_bias(first) * _bias(second)).sum()) / (n - 1)
+    first, second = _bias(first), _bias(second)
+    product = float((first * second).sum())
+    covariance, cosine = product / (n - 1), product / float(np.linalg.norm(first) * np.linalg.norm(second) or 1.0)
     noise = max(trace / n, *(each["least"] for each in tensors))
     of_bias, of_noise = max(1.0, trace**2 / (square or 1.0) * (n - 1) / n), (steps - 2) * n / (n - 1)
     chi_square = 1 + 2 * math.sqrt(_LOG_ODDS / of_bias) + 2 * _LOG_ODDS / of_bias  # Laurent and Massart's bound
-    return covariance / (noise or 1.0), of_noise * math.expm1(chi_square / of_noise)
+    return covariance / (noise or 1.0), of_noise * math.expm1(chi_square / of_noise), cosine
 
 
 def is_skewed(summaries: Sequence[dict[str, Any]]) -> bool:
@@ -105,8 +137,10 @@ def is_skewed(summaries: Sequence[dict[str, Any]]) -> bool:
         return False
     steps, batches = (min(each[key] for each in summaries) for key in ("steps", "batches"))
     least = max(_LEAST_SKEW, *(each["batch"] / 4 / max(10, each["outputs"]) for each in summaries))
-    tested = (_skew(tensors, steps) for tensors in zip(*(each["tensors"] for each in summaries)))
-    return any(skew > least and skew * (batches - 1) > quantile for skew, quantile in tested)
+    *values, signs = (_skew(tensors, steps) for tensors in zip(*(each["tensors"] for each in summaries)))
+    least_cosine = _LEAST_EARLY_COSINE if summaries[0]["passes"] <= _EARLY_PASSES else _LEAST_COSINE
+    steady = [one for one in values if one[2] > least_cosine] + ([signs] if signs[2] > _LEAST_COSINE else [])
+    return any(skew > least and skew * (batches - 1) > quantile for skew, quantile, _ in steady)
 
 # %% ../../../nbs/distributed/wrapper/data_skew.ipynb #1ef552bd
 _FIRST_REPORT, _FEWEST_STEPS, _MOST_STEPS = 8, 7, 64
@@ -130,9 +164,9 @@ class SkewWindow:
         "True from a forward pass until its gradients are added."
         return bool(self._latest)
 
-    def add_inputs(self, inputs: Any) -> None:
+    def add_inputs(self, arguments: Iterable[Any]) -> None:
         "Note the examples of a forward pass."
-        self._latest = [*self._latest[-1023:], hash_examples(inputs)]
+        self._latest = [*self._latest[-1023:], hash_examples(arguments)]
 
     def add_gradients(self, sample: Tensor) -> None:  # sample: (tensors, elements)
         "Note the gradients of a step."

@@ -25,6 +25,7 @@ from rscd_nb.distributed.wrapper.buffer_broadcast import broadcast_together, ove
 from rscd_nb.distributed.wrapper.buffers import Buffers, DriftCorrection, LatestInputs
 from rscd_nb.distributed.wrapper.loaded_weights import LoadedWeights
 from rscd_nb.distributed.wrapper.loop_check import GradientSharing
+from rscd_nb.distributed.wrapper.module_copies import Copies, Copy
 from rscd_nb.distributed.wrapper.teacher_passes import TeacherPasses, call_site
 
 # %% ../../../nbs/distributed/wrapper/evaluation.ipynb #6e9d48f1
@@ -67,7 +68,10 @@ class Evaluation:
         self.is_averaged = False  # inside `averaged()`
         self._evaluated = 0  # backward passes before the latest evaluation on all ranks
         self._missed: dict[int, int] = {}  # likewise for each call site, if a rank has missed its latest evaluation
-        self._teachers = TeacherPasses()
+        self._teachers, self._copies = TeacherPasses(), Copies(self._module, self._begin_with_copy)
+        self._stepped_at = -1  # backward passes before the latest step
+        self._was_training = False  # whether a pass with gradients since the latest step was in training mode
+        self._trains_in_eval_mode = True  # whether none of the latest step was
         trained = set(map(id, trained_parameters(self._module)))
         layers = [m for m in self._module.modules() if not trained.isdisjoint(map(id, m.parameters()))]
         self.direct_call = NextCall(layers if self._workers.size > 1 else (), on_direct_call)
@@ -151,6 +155,38 @@ class Evaluation:
             self._buffers.note()
             self.watch_module()
 
+    def before_pass_with_gradients(self, inputs: Any) -> None:
+        "Take a pass in eval mode for an evaluation, even without `no_grad()`, unless the loop trains in that mode."
+        if self._module.training:
+            self._was_training = True
+        elif not self._trains_in_eval_mode:
+            self.begin(False, inputs)
+
+    def end_step(self) -> None:
+        "Note the mode that the loop trains in, and watch for evaluations of the module's copies."
+        if self._stepped_at != (passes := self._gradients.passes):  # several optimizers may step after one pass
+            self._trains_in_eval_mode, self._was_training, self._stepped_at = not self._was_training, False, passes
+        if self.may_begin and self._workers.size > 1:
+            self._copies.watch(passes, self._gradients.passes_per_step)
+
+    def _begin_with_copy(self, copy: Copy, is_training: bool, inputs: Any) -> None:
+        "Average a copy of the module, such as an EMA, if all ranks begin to evaluate it."
+        if not (self.may_begin and self._workers.are_connected) or is_capturing(self._workers.device):
+            return
+        now, site = self._gradients.passes, call_site()
+        if copy.teachers.is_teacher(site, now, self._gradients.passes_per_step, is_training, inputs):
+            return
+        if not copy.has_changed():
+            return
+        if not (self._loaded.was_replaced or self._workers.machine):
+            self._model.monitor.send_late()
+        if self._are_together(now, site, self._copies.next_evaluation(site)):
+            self._missed.pop(site, None)
+            with self._workers.communication():
+                copy.average(self._workers)
+        else:
+            self._missed[site] = now
+
     def begin(
         self,
         is_training: bool,  # the mode of the module that is called
@@ -176,7 +212,7 @@ class Evaluation:
         else:
             self._missed[site] = now
 
-    def _are_together(self, now: int, site: int) -> bool:
+    def _are_together(self, now: int, site: int, what: str = "evaluate") -> bool:
         "Wait for the other ranks to begin an evaluation too, and return whether they have."
         workers, wait = self._workers, self._gradients.time_to_meet
         if site not in self._missed and not self._gradients.may_end_early:
@@ -184,7 +220,7 @@ class Evaluation:
         with suppress(DistError):  # the store has ended with rank 0, and this worker evaluates alone
             self._buffers.exchange(now)
             before = self._missed.get(site, 0)
-            return workers.all_ranks_reached("evaluate", now, before, wait, self._loaded.was_replaced, site)
+            return workers.all_ranks_reached(what, now, before, wait, self._loaded.was_replaced, site)
         return False
 
     def _take_mean(self) -> None:
@@ -232,11 +268,12 @@ class Evaluation:
         "Return what a resumed training needs to average at the same evaluations."
         modes = self._teachers.modes(self._gradients.passes, self._gradients.passes_per_step)
         of_buffers = {"norms": self.latest_inputs.state_dict(), "edited_buffers": self._buffers.edited()}
-        return {"evaluated": self._evaluated, "teacher_modes": modes} | of_buffers
+        of_modes = {"teacher_modes": modes, "trains_in_eval_mode": self._trains_in_eval_mode}
+        return {"evaluated": self._evaluated} | of_modes | of_buffers
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         "Restore the result of `state_dict`."
-        self._evaluated = state["evaluated"]
+        self._evaluated, self._trains_in_eval_mode = state["evaluated"], state["trains_in_eval_mode"]
         self._teachers = TeacherPasses(self._gradients.passes, tuple(state["teacher_modes"]))
         self.latest_inputs.load_state_dict(state["norms"])
         if state["edited_buffers"] is not None:

@@ -58,7 +58,7 @@ def fits(optimizer: Optimizer) -> bool:
 def is_streamable(optimizer: Optimizer) -> bool:
     "Return whether an optimizer learns well with an outer step in place of the noise correction."
     eight_bit: list[Any] = [kind for kind in type(optimizer).__mro__ if kind.__module__ == "bitsandbytes.optim.adamw"]
-    return unwrap(type(optimizer).step) in {unwrap(kind.step) for kind in (optim.Adamax, *eight_bit)}
+    return unwrap(type(optimizer).step) in {unwrap(kind.step) for kind in (optim.Adamax, optim.Muon, *eight_bit)}
 
 # %% ../../../nbs/distributed/wrapper/loop_check.ipynb #c1da6473
 def optimizers_of(weights: Iterable[Tensor]) -> Iterator[Optimizer]:
@@ -249,7 +249,8 @@ class SkewCheck:
         machine = self._workers.machine
         is_first = not machine or self._workers.rank in machine.firsts  # the others have its gradients
         if is_first and self._window.includes(passes, per_step) and not is_capturing(self._workers.device):
-            self._window.add_inputs(inputs)
+            args, kwargs = inputs
+            self._window.add_inputs([*args, *kwargs.values()])
 
     def add_gradients(self, optimizer: Optimizer, weights: Sequence[Tensor]) -> None:
         "Sample the gradients before a step, if its inputs were noted."
@@ -438,8 +439,9 @@ class GradientSharing:
         share_weights: Callable[[], None],  # makes weights and optimizer states equal on all ranks
         check_start: Callable[[], None],  # called on all ranks after their first backward pass
         keep_outer_step: Callable[[bool], None],  # tells the engine whether its streams need their outer step
+        is_fixed_stream: bool,  # whether the options select a dense stream with an outer step, on a fixed schedule
     ) -> None:
-        self.workers, self.minds_noise = workers, minds_noise
+        self.workers, self.minds_noise, self._is_fixed_stream = workers, minds_noise, is_fixed_stream
         self.are_averaged = False  # True in the fallback
         self.streams = False  # True once streamable optimizers are accepted
         self.against = ""  # the reason for the fallback, once it is permanent
@@ -473,7 +475,7 @@ class GradientSharing:
 
     @property
     def _may_stream(self) -> bool:
-        return self.streams or (self.workers.link is not None and self.workers.models == 2)
+        return self.streams or self._is_fixed_stream or (self.workers.link is not None and self.workers.models > 1)
 
     @property
     def passes_per_step(self) -> int:
@@ -485,7 +487,7 @@ class GradientSharing:
         self._is_synced = is_synced
         if self.minds_noise and not (self.are_averaged or self._reports.has_ended):
             self._skew.add_inputs(inputs, self.passes + 1, self.passes_per_step)
-        if self._may_stream:
+        if self._may_stream and not self._is_fixed_stream:
             self._first_steps.forward()
         if self._hooks is None or not _are_same(self._hooks.params, params):
             if self._hooks:
@@ -507,7 +509,7 @@ class GradientSharing:
             return
         self.passes += 1
         self.cycle.backward()
-        if self._may_stream:
+        if self._may_stream and not self._is_fixed_stream:
             self._first_steps.backward()
         if self._check is None:
             self._check = LoopCheck(self._hooks.params, self.minds_noise, self._trusts, self._may_stream)
@@ -557,9 +559,12 @@ class GradientSharing:
             self._reports.warn_of_same_gradients()  # there are no more reports
 
     def _try_streaming(self, reports: Sequence[dict[str, Any]], params: Sequence[Tensor]) -> str:
-        "Accept a streamable optimizer if the fallback would wait for the link. Otherwise return the reason."
+        "Accept a streamable optimizer, with `auto` only if the fallback would wait for the link. Or return the reason."
         name = max(report["streamable"] for report in reports)
         if self.streams or not name:
+            return ""
+        if self._is_fixed_stream:
+            self.streams = True
             return ""
         cost, has_gossiped = self._cost(params), self.passes > 1 and not self.are_averaged
         if has_gossiped or not is_link_bound(cost, max(report["step"] for report in reports)):

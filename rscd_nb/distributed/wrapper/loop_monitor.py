@@ -9,7 +9,7 @@ __all__ = []
 import itertools
 import weakref
 from collections.abc import Callable, Generator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import cache, partial
 from multiprocessing.util import Finalize
 from typing import Any, Protocol, cast
@@ -127,6 +127,14 @@ def _weakly(method: Callable[..., Any]) -> Callable[..., Any]:
     return lambda *args: (alive := reference()) and alive(*args)
 
 
+def _is_fixed_stream(engine: GossipEngine) -> bool:
+    "Whether the options select a dense stream with an outer step, on a fixed schedule."
+    options = engine.options
+    if not options.streams or options.is_auto or options.compression == "sparse":
+        return False
+    return options.schedule.has_outer_step or (options.outer_lr is None and engine.workers.models > 2)
+
+
 class LoopMonitor:
     "Calls the engine of a `GossipDataParallel` at the right points of the training loop."
 
@@ -140,13 +148,15 @@ class LoopMonitor:
         settings = model.correct_noise, self._engine.options.compression
         callbacks = _weakly(self._share_weights), _weakly(self._check_start)
         keep_outer_step = partial(setattr, self._engine, "needs_outer_step")
-        self.gradients = GradientSharing(self._workers, *settings, self.buffers, *callbacks, keep_outer_step)
+        of_streams = keep_outer_step, _is_fixed_stream(self._engine)
+        self.gradients = GradientSharing(self._workers, *settings, self.buffers, *callbacks, *of_streams)
         self.correction = NoiseCorrection(self._engine, self.gradients)
         self.evaluation = Evaluation(model, self.buffers, self.gradients, self.loaded, _weakly(self._called_directly))
         self.gradients.after_backward = _weakly(self.evaluation.watch_module)
         self.evaluation.watch_module()
         self.exchanged_for = 0  # optimizer steps so far
         self._stepped: list[list[GossipBucket]] = []  # the buckets of each optimizer step since the last forward pass
+        self._updating: list[GossipBucket] = []  # of the optimizer step under way
         self._late: list[GossipBucket] = []  # to be sent when the next forward pass begins
         self._is_new_turn = self._has_notified = False
         register_monitor(self, model)
@@ -182,7 +192,7 @@ class LoopMonitor:
                 "an optimizer steps inside `no_sync()`, but the workers of a machine take the same steps; "
                 "move the step out of that block, or set between='workers'."
             )
-        self.correction.is_applied = False
+        self.correction.is_applied, self._updating = False, []
         if self.gradients.are_averaged:
             return
         with self._workers.communication():
@@ -194,16 +204,24 @@ class LoopMonitor:
                 bucket.record_edits(is_training=True)
             if is_synced := self.model.require_backward_grad_sync:
                 self.edits.settle(self.gradients.passes, self.gradients.time_to_meet, self.loaded.was_replaced)
-            buckets = self.optimizers.buckets_of(optimizer)
+            buckets = self._updating = self.optimizers.buckets_of(optimizer)
             self.loaded.has_new_weights = self.loaded.has_new_state = False
             _apply_deferred(buckets)
             self._engine.before_update(buckets, is_synced)
+
+    def limited_rate(self, optimizer: Optimizer) -> AbstractContextManager:
+        "Return a context for the step of one of torch's optimizers, after `begin_step`."
+        with ExitStack() as stack:
+            for bucket in self._updating:
+                stack.enter_context(self._engine.limited_rate(optimizer, bucket))
+            return stack.pop_all()
 
     def end_step(self, optimizer: Optimizer) -> None:
         "Send the updated weights, after an optimizer step."
         self.gradients.cycle.step()
         self.exchanged_for += 1
         self.gradients.awaits_backward = False
+        self.evaluation.end_step()
         self.evaluation.watch_module()
         if self.gradients.are_averaged:
             return
@@ -301,6 +319,7 @@ class LoopMonitor:
                 self.model.finish_pending()
             self.evaluation.begin(self.model.training, inputs)
             return
+        self.evaluation.before_pass_with_gradients(inputs)
         is_synced, self.gradients.awaits_backward = self.model.require_backward_grad_sync, True
         if self._workers.size > 1:
             self._stalled.note_forward()
@@ -344,6 +363,8 @@ class LoopMonitor:
     def _called_directly(self, args: tuple, kwargs: dict) -> bool:
         "Handle a call of the module, or of a submodule, that bypasses the wrapper. Return whether the next matters."
         if torch.is_grad_enabled():
+            if self._workers.are_connected:
+                self.evaluation.before_pass_with_gradients((args, kwargs))
             self._is_new_turn = True
             return False
         if self._workers.are_connected:

@@ -9,6 +9,7 @@ __all__ = []
 import itertools
 import weakref
 from collections.abc import Callable
+from contextlib import AbstractContextManager, ExitStack
 from functools import cache, partial
 from typing import Any, Protocol
 
@@ -38,6 +39,7 @@ class Monitor(Protocol):
     def correction(self) -> _Correction: ...
     def check_step(self, optimizer: Optimizer) -> None: ...
     def begin_step(self, optimizer: Optimizer) -> None: ...
+    def limited_rate(self, optimizer: Optimizer) -> AbstractContextManager: ...
     def end_step(self, optimizer: Optimizer) -> None: ...
 
 # %% ../../../nbs/distributed/wrapper/optimizer_hooks.ipynb #f6e6c0ab
@@ -69,7 +71,7 @@ class _Step(dict):
 
     def __init__(self, optimizer: Optimizer, kwargs: dict[str, Any]) -> None:
         super().__init__(kwargs)
-        self.optimizer = optimizer
+        self.optimizer, self.contexts = optimizer, ExitStack()  # which last until the step ends
         functions = hooked_steps(type(optimizer)) or [type(optimizer).step]
         steps = _alive(self.running)
         own = [k for k, step in enumerate(steps) if step.optimizer is optimizer]
@@ -82,7 +84,11 @@ class _Step(dict):
         self.is_outermost = not around or around.isdisjoint(map(id, weights_of(optimizer)))
         self.running[id(self)] = self
 
+    def limit_rate(self, monitor: Monitor) -> None:
+        self.contexts.enter_context(monitor.limited_rate(self.optimizer))
+
     def end(self) -> None:
+        self.contexts.close()
         self.running.pop(id(self), None)
 
 # %% ../../../nbs/distributed/wrapper/optimizer_hooks.ipynb #1ebad17d
@@ -96,6 +102,7 @@ def _before_step(optimizer: Optimizer, args: tuple, kwargs: dict) -> tuple[tuple
         waiting += [partial(monitor.begin_step, optimizer) for monitor in monitors]
     if step.is_torchs:
         waiting += [partial(monitor.correction.apply, optimizer, False) for monitor in monitors]
+        waiting += [partial(step.limit_rate, monitor) for monitor in monitors]
 
     def prepare() -> None:
         while waiting:  # a closure may be called several times a step
