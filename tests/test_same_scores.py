@@ -97,6 +97,18 @@ def test_each_ema_becomes_its_mean():
 
 
 @on_workers(2)
+def test_ema_after_the_model():
+    """Inside `averaged()`, and after an evaluation of the model that has left a graph behind."""
+    model, optimizer = start()
+    (ema, _), update = emas_of(model.module)
+    train(model, optimizer, 5, update)
+    with model.averaged():
+        assert agree(ema(HELD_OUT))
+    train(model, optimizer, 5, update)
+    assert agree(model.eval()(HELD_OUT)) and agree(ema(HELD_OUT))
+
+
+@on_workers(2)
 def test_copies_that_stay_as_they_are():
     """A frozen model of each rank, a teacher in every step, and an EMA that one rank scores alone."""
     frozen, (model, optimizer) = network(seed=10 + dist.get_rank()).eval(), start()

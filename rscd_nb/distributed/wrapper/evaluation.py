@@ -171,7 +171,7 @@ class Evaluation:
 
     def _begin_with_copy(self, copy: Copy, is_training: bool, inputs: Any) -> None:
         "Average a copy of the module, such as an EMA, if all ranks begin to evaluate it."
-        if not (self.may_begin and self._workers.are_connected) or is_capturing(self._workers.device):
+        if self._gradients.are_averaged or not self._workers.are_connected or is_capturing(self._workers.device):
             return
         now, site = self._gradients.passes, call_site()
         if copy.teachers.is_teacher(site, now, self._gradients.passes_per_step, is_training, inputs):
@@ -218,7 +218,8 @@ class Evaluation:
         if site not in self._missed and not self._gradients.may_end_early:
             wait = max(wait, min(_LATE_FIRST_RANK if workers.rank else _LATE, workers.timeout / 8))
         with suppress(DistError):  # the store has ended with rank 0, and this worker evaluates alone
-            self._buffers.exchange(now)
+            if self.may_begin:
+                self._buffers.exchange(now)
             before = self._missed.get(site, 0)
             return workers.all_ranks_reached(what, now, before, wait, self._loaded.was_replaced, site)
         return False
