@@ -51,14 +51,14 @@ REAL = {
 }
 MORE_REAL = {
     "atc": dict(GOSSIP, order="atc", bucket_mb=1),
-    "stream": dict(GOSSIP, sync_every=3, overlap=1),
+    "stream": dict(GOSSIP, sync_every=3, overlap=1, lr=0.002),  # a higher rate amplifies rounding errors
     "diloco": dict(strategy="diloco", sync_every=2),
     "local SGD": dict(sync_every=2),
     "hierarchical": dict(MACHINES, workers_per_node=1),
     "rule": dict(strategy="gradient-tracking"),
     "sync_bn": dict(sync_bn="all"),
     "fix_bn": dict(GOSSIP, fix_bn=1),
-    "bf16": dict(GOSSIP, precision="bf16"),
+    "bf16": dict(GOSSIP, precision="bf16", lr=0.002),
 }
 # More replicas than torch's limit on recompilations.
 SIMULATED = {"gossip": dict(GOSSIP, simulate=16, batch_size=96, accumulate=2, epochs=4)}
