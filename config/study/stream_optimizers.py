@@ -3,7 +3,7 @@
     python config/study/stream_optimizers.py GPT        (30 minutes on one core)
     python config/study/stream_optimizers.py CIFAR-10   (30 minutes)
 
-It needs bitsandbytes, and the images of config/data/cifar10.toml. It appends to a table in runs/, and resumes from it.
+It needs bitsandbytes, timm and the images of config/data/cifar10.toml. It appends to a table in runs/, and resumes from it.
 Each learning rate is tuned for DDP on seed 0, and the comparison uses the other seeds. An optimizer passes if on both
 tasks its mean deficit against DDP exceeds AdamW's on the same seeds (or zero, if that is larger) by at most the task's
 margin. There are three seeds. Adamax on the GPT got five more after three had been inconclusive. Muon fails this
@@ -29,7 +29,7 @@ from rscd_nb.distributed.replica.options import GossipOptions
 from rscd_nb.models.gpt import GPT
 
 TABLE = Path("runs/stream_optimizers.csv")
-OPTIMIZERS = "Adamax", "Muon", "Adafactor", "AdamW8bit"
+OPTIMIZERS = "Adamax", "Muon", "Adafactor", "AdamW8bit", "Lion"
 SEEDS, MORE_SEEDS = range(1, 4), {("GPT", "Adamax"): range(1, 9)}
 INTERVAL, OVERLAP, COMPRESSION = 18, 2, "int4"  # auto's choice for ResNet-50 at 60 ms per step and 100 Mbit/s
 STEPS = 1260
@@ -70,6 +70,8 @@ def make_optimizers(name: str, model: nn.Module, lr: float) -> list[optim.Optimi
         return [optim.Adamax(model.parameters(), lr, foreach=True)]
     if name == "Adafactor":  # its rate is relative to the weights' size
         return [optim.Adafactor(model.parameters(), lr)]
+    if name == "Lion":  # as its paper advises, a lower rate and a higher weight decay than AdamW's
+        return [importlib.import_module("timm.optim").Lion(model.parameters(), lr, weight_decay=0.5)]
     if name == "AdamW8bit":
         return [
             importlib.import_module("bitsandbytes.optim").AdamW8bit(model.parameters(), betas=(0.9, 0.95), **shared)
@@ -139,7 +141,7 @@ def result(task: str, name: str, lr: float, seed: int, interval: int = 0) -> dic
 
 def tuned_rate(task: str, name: str) -> float:
     """The best learning rate for DDP."""
-    first = FIRST_RATE[task] * (4 if name == "Adafactor" else 1)
+    first = FIRST_RATE[task] * {"Adafactor": 4, "Lion": 1 / 8}.get(name, 1)
     return best_rate(lambda lr: result(task, name, lr, TUNING_SEED)["loss"], first)
 
 
