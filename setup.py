@@ -22,7 +22,11 @@ SHIPPED = (  # found by rscd_nb.base.files in the package's folder _project, whe
     "nbs/index.ipynb",
     "nbs/start.ipynb",
     "nbs/tutorials",
+    "reports/appendix.md",
+    "reports/figures",
+    "reports/method.md",
     "reports/records",
+    "reports/results.md",
     "web",
 )
 

@@ -27,6 +27,7 @@ website:
         contents:
           - 00_core.ipynb
           - base/files.ipynb
+          - base/workspace.ipynb
           - base/storage.ipynb
           - base/small_disk.ipynb
           - base/locks.ipynb
@@ -56,7 +57,6 @@ website:
           - data/11_images.ipynb
           - data/image_formats.ipynb
           - data/duplicates.ipynb
-          - data/training_copies.ipynb
           - data/layouts.ipynb
           - data/12_dataset.ipynb
           - data/fonts.ipynb
@@ -70,6 +70,10 @@ website:
           - data/copying.ipynb
           - data/15_preload.ipynb
           - data/near_duplicates.ipynb
+          - data/same_photograph.ipynb
+          - data/training_copies.ipynb
+          - data/masks.ipynb
+          - data/selection.ipynb
           - data/16_check.ipynb
           - data/exif.ipynb
           - data/17_synthetic.ipynb
@@ -321,6 +325,7 @@ website:
           - reporting/training_setup.ipynb
           - reporting/custom_parts.ipynb
           - reporting/update_rules.ipynb
+          - reporting/references.ipynb
           - reporting/summary.ipynb
           - reporting/answer.ipynb
           - reporting/curves.ipynb
@@ -421,6 +426,7 @@ website:
               - data/prepare/class_names.ipynb
               - data/prepare/labels.ipynb
               - data/prepare/class_folders.ipynb
+              - data/prepare/stale_splits.ipynb
               - data/prepare/sequences.ipynb
       - section: End-to-end tests
         contents:

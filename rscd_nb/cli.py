@@ -151,7 +151,7 @@ def split_command(
     move: Annotated[bool, typer.Option("--move", description="Move the images instead of linking or copying them.")] = False,
     seed: Annotated[int, typer.Option(description="Random seed.", ge=0)] = 0,
     dry_run: Annotated[bool, typer.Option("--dry-run", description="Print the plan; write nothing.")] = False,
-    labels: Annotated[Optional[Path], typer.Option(parser=expand, metavar="FILE", description="CSV file with the columns file, class and optionally split.")] = None,
+    labels: Annotated[Optional[list[Path]], typer.Option(parser=expand, metavar="FILE", description="CSV file with the columns file, class and optionally split. Repeat it for one file per split.")] = None,
     columns: Annotated[Optional[str], typer.Option(metavar="FILE,CLASS[,SPLIT]", description="Columns of --labels, by header or number (from 1).")] = None,
     encoding: Annotated[Optional[str], typer.Option(metavar="NAME", description="Encoding of --labels, e.g. gbk or cp1251.")] = None,
     classes: Annotated[Optional[str], typer.Option(metavar="NAMES", description="Comma-separated folders or labels that are classes, or all.")] = None,
@@ -167,7 +167,7 @@ def split_command(
     from rscd_nb.data.prepare.split import split_photographs
 
     names = lambda text: [name.strip() for name in text.split(",")] if text else []
-    split_photographs(path, val, seed, out, move, dry_run, print, labels, encoding, names(columns), names(classes))
+    split_photographs(path, val, seed, out, move, dry_run, print, labels or (), encoding, names(columns), names(classes))
 
 # %% ../nbs/80_cli.ipynb #9e6eedc6
 class _WithKeysAsOptions(typer.core.TyperCommand):
@@ -247,7 +247,7 @@ def train(
         from rscd_nb.jobs.machines import check_training_together, spec_of_training
         from rscd_nb.launcher.rendezvous import together
         from rscd_nb.jobs.netlab import train_in_network
-        from rscd_nb.data.prepare.class_folders import check_labels
+        from rscd_nb.data.prepare.stale_splits import check_labels
         from rscd_nb.data.stand_in import write_missing
         from rscd_nb.training.checks import check_training
 
@@ -394,7 +394,7 @@ def sweep_command(
     """
     with fast_imports():
         from rscd_nb.analysis.report import write_reports
-        from rscd_nb.data.prepare.class_folders import check_labels
+        from rscd_nb.data.prepare.stale_splits import check_labels
         from rscd_nb.data.stand_in import write_missing
         from rscd_nb.jobs.sweep import SomeFailed, diverged, finished, gpu_type_of, load_sweep, run_in_turn, run_side_by_side, submit, workers_of
         from rscd_nb.training.identity.run_code import log_edits
@@ -479,7 +479,7 @@ def init_command(
 
     Example: rscd init study && cd study && rscd train --train config/train/quick_gossip.toml
     """
-    from rscd_nb.base.files import lay_out
+    from rscd_nb.base.workspace import lay_out
 
     lay_out(folder)
     print(f"config/, docs/, nbs/ and slurm/ are in {folder.absolute()}; next: rscd train, or jupyter lab --ContentsManager.pre_save_hook=rscd_nb.lab.before_saving nbs/start.ipynb")

@@ -520,6 +520,15 @@ def read_toml(
     return content
 
 # %% ../nbs/01_config.ipynb #dcb9685c
+def _must_be_meant_as_text(value: str, override: str) -> None:  # raises UserError
+    "Refuse a hyperparameter without quotes that is a value in Python or JSON, but would arrive as a string."
+    as_string = f"for the string, write --set {quote(f'{override.partition("=")[0]}="{value}"')}"
+    if value.lower() in ("", "none", "null"):
+        raise UserError(f"--set {override}: params cannot hold None; make None the part's default and leave the key out, or {as_string}")
+    if value[0] in "[({":
+        raise UserError(f"--set {override}: this is not a TOML list, such as [1, 2.5, true]; correct it, or {as_string}")
+
+
 def _apply(values: dict, override: str) -> None:
     key, eq, text = override.partition("=")
     half, dot, field = key.strip().partition(".")
@@ -532,6 +541,8 @@ def _apply(values: dict, override: str) -> None:
         value = tomllib.loads(f"x = {text}")["x"]
     except (ValueError, RecursionError):
         value = text.strip()
+        if field.startswith("params."):
+            _must_be_meant_as_text(value, override)
     _refuse_escapes(value, override)
     if field.startswith("params."):
         if isinstance(table := values[half].get("params", {}), dict):  # anything else is refused later

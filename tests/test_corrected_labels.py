@@ -12,11 +12,11 @@ from rscd_nb.cli import app
 from rscd_nb.config import Config, DataConfig, TrainConfig
 from rscd_nb.core import UserError
 from rscd_nb.data.check import check_dataset
-from rscd_nb.data.prepare.class_folders import check_labels
 from rscd_nb.data.prepare.split import split_photographs
+from rscd_nb.data.prepare.stale_splits import check_labels
 from rscd_nb.training.train import train
 
-SMALL = dict(model="narrow_resnet", width=8, crop=16, val_crop=16, val_resize=16, batch_size=4, max_steps=1)
+SMALL = dict(model="narrow_resnet", width=8, crop=16, val_crop=16, val_resize=16, batch_size=2, max_steps=1)
 SMALL |= dict(wandb=False, device="cpu", bn_images=0)
 CORRECTIONS = {  # moves, and the images of each class after them
     "other class": ({"dry/a.png": "wet/a.png"}, {"dry": 5, "wet": 7}),
@@ -58,6 +58,43 @@ def test_old_split_is_refused_and_the_remedy_works(photos, out, correction):
     assert check_dataset(root).changes.is_stale
     app(shlex.split(str(refusal.value).partition("with: rscd ")[2]), standalone_mode=False)
     assert trained_classes(root.with_name(f"{out}-new")) == expected
+
+
+def follow_remedy(root: Path, why: str) -> dict[str, int]:
+    with pytest.raises(UserError, match=why) as refusal:
+        trained_classes(root)
+    assert not check_dataset(root).clean
+    app(shlex.split(str(refusal.value).partition("with: rscd ")[2]), standalone_mode=False)
+    return trained_classes(root.with_name(f"{root.name}-new"))
+
+
+@pytest.mark.parametrize("out", ["photos", "dataset"])
+@pytest.mark.parametrize("deleted", ["a", "abcdefgh"])
+def test_deleted_images_are_not_trained_on(photos, out, deleted):
+    split_photographs(photos, out=(root := photos.with_name(out)))
+    for path in list(photos.glob(f"[dw]*/[{deleted}].png")):
+        path.unlink()
+    assert sum(follow_remedy(root, "no longer in the class folders").values()) == 12 - len(deleted)
+
+
+def test_class_folders_may_be_deleted_altogether(photos):
+    split_photographs(photos)
+    for name in ("dry", "wet"):
+        shutil.rmtree(photos / name)
+    assert check_labels(photos) == ""
+
+
+@pytest.mark.parametrize("move", [False, True])
+@pytest.mark.parametrize("out", ["photos", "dataset"])
+def test_corrected_labels_file(photos, out, move):
+    table = photos.with_name("classes.csv")
+    table.write_text(
+        "file,old,new\n" + "".join(f"{name}.png,x,{'pq'[k % 2]}\n" for k, name in enumerate("abcdefghijkl"))
+    )
+    split_photographs(photos, out=(root := photos.with_name(out)), move=move, tables=[table], columns=["file", "new"])
+    assert trained_classes(root) == {"p": 6, "q": 6}
+    table.write_text(table.read_text().replace("a.png,x,p", "a.png,x,q"))
+    assert follow_remedy(root, "classes.csv has changed") == {"p": 5, "q": 7}
 
 
 @pytest.mark.parametrize("out", ["photos", "dataset"])

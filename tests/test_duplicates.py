@@ -1,5 +1,6 @@
 """With random labels of two classes, copies of training images do not lift the score above chance."""
 
+import shutil
 from pathlib import Path
 
 import numpy as np
@@ -9,6 +10,7 @@ from PIL import Image
 from rscd_nb.analysis.mistakes import images_of
 from rscd_nb.config import Config, DataConfig, TrainConfig
 from rscd_nb.data.check import check_dataset
+from rscd_nb.data.pipeline import read_dataset
 from rscd_nb.data.prepare.split import split_photographs
 from rscd_nb.reporting.datasets import data_section
 from rscd_nb.reporting.run_set import load_run_set
@@ -55,6 +57,18 @@ def test_exact_copies_are_counted_and_not_scored(tmp_path, rng):
     report = load_run_set(tmp_path / "runs")
     assert "left out of the scores on photos: 60 validation images and 10 test images." in next(data_section(report))
     assert len(images_of(report.runs[0], tmp_path / "runs").val) == 60
+
+
+def test_resized_copies_in_a_given_split_are_found_once(tmp_path, rng, monkeypatch):
+    root = tmp_path / "photos"
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    for k in range(40):
+        save(image := scene(rng), root / "train" / CLASSES[k % 2] / f"{k}.jpg")
+        save(image.resize((48, 48)) if k < 30 else scene(rng), root / "val" / CLASSES[k % 2] / f"{k}.jpg")
+    data = read_dataset(root)
+    assert (data.copies, sorted(int(Path(path).stem) for path in data.val.paths)) == (30, list(range(30, 40)))
+    monkeypatch.delattr(Image, "open")
+    assert read_dataset(shutil.copytree(root, tmp_path / "on a node")).digest == data.digest
 
 
 def test_resized_copies_stay_in_one_split(tmp_path, rng):

@@ -3,7 +3,7 @@
     python config/study/stream_optimizers.py GPT        (30 minutes on one core)
     python config/study/stream_optimizers.py CIFAR-10   (30 minutes)
 
-It needs bitsandbytes, timm and the images of config/data/cifar10.toml. It appends to a table in runs/, and resumes from it.
+It needs bitsandbytes, timm and the images of config/data/cifar10.toml. It resumes from its table in runs/.
 Each learning rate is tuned for DDP on seed 0, and the comparison uses the other seeds. An optimizer passes if on both
 tasks its mean deficit against DDP exceeds AdamW's on the same seeds (or zero, if that is larger) by at most the task's
 margin. There are three seeds. Adamax on the GPT got five more after three had been inconclusive. Muon fails this

@@ -53,7 +53,7 @@ def rates_run_with[Seed: (int, tuple[int, int])](  # a run's seed, or those of i
 def best_learning_rate[Seed: (int, tuple[int, int])](
     top1: Mapping[float, Mapping[Seed, float]],  # of one method: learning rate -> seed -> top-1 at the end, percent
 ) -> float:
-    "The learning rate with the highest mean top-1, over the seeds that all rates share."
+    "The learning rate with the highest mean top-1, over the seeds that all rates share; further seeds choose again."
     seeds = set.intersection(*({*runs} for runs in top1.values()))
     order = sorted(top1)
 
@@ -61,7 +61,11 @@ def best_learning_rate[Seed: (int, tuple[int, int])](
         off_middle = abs(order.index(rate) - (len(order) - 1) / 2)
         return math.fsum(top1[rate][seed] for seed in seeds), len(top1[rate]), -off_middle
 
-    return max(top1, key=merit)
+    best = max(top1, key=merit)
+    finalists = {rate: runs for rate, runs in top1.items() if runs.keys() & top1[best].keys() > seeds}
+    if len(finalists) > 1 and set.intersection(*map(set, finalists.values())) > seeds:
+        return best_learning_rate(finalists)
+    return best
 
 # %% ../../nbs/analysis/statistics.ipynb #7cf610e4
 def time_to_target(

@@ -25,15 +25,16 @@ from PIL import Image
 from ..base.storage import StorageError, retry
 from ..core import UserError, check_folder, write_atomic
 from .archives import Item, archives_in, content_of, packed_manifest
-from .prepare.class_folders import Changes, changes_since_split
+from .prepare.stale_splits import Changes, changes_since_split
 from .dataset import FLAT, NAMES, SPLITS, RoadData, data_set_of, facts_of, flat_splits, for_all_files, manifest, said_of_all, said_of_aside, split_folders, visible_entries
 from .pipeline import read_dataset
-from .images import ALPHA, DAMAGED, SIXTEEN_BITS, SIZE
+from .images import ALPHA, DAMAGED, DRAWING, SIXTEEN_BITS, SIZE
+from .masks import refuse_masks
 from .near_duplicates import duplicate_groups
 from .layouts import not_a_folder, parquet_files
 from .prepare.parquet import write_folders
 from .partition import shortened
-from .image_formats import eight_bits, open_picture
+from .image_formats import drawing_background, eight_bits, open_picture
 from .rscd import is_rscd, label_of
 
 # %% ../../nbs/data/16_check.ipynb #49163ff0
@@ -57,6 +58,7 @@ def _decode(_: str, files: list[Item]) -> list[str]:  # why an image cannot be d
 # %% ../../nbs/data/16_check.ipynb #52d83024
 _TRANSPARENT = "has transparency, which training ignores"
 _DARK = "has 16 bits per channel but uses at most 12, so training sees a nearly black image; rescale it to the full range"
+_INVISIBLE = f"{DRAWING}; give it a background with rscd data convert"
 _MOST_DECODED = 10_000
 
 
@@ -66,7 +68,9 @@ def _notes_from_pixels(_: str, files: list[tuple[Item, str]]) -> list[str]:  # t
         with suppress(Exception), Image.open(io.BytesIO(content_of(file))) as image:  # `deep` reports damage
             if SIXTEEN_BITS in note and np.asarray(eight_bits(image).convert("RGB")).max() < 16:
                 note = note.replace(SIXTEEN_BITS, _DARK)
-            if ALPHA in note:
+            if ALPHA in note and drawing_background(image):
+                note = note.replace(ALPHA, _INVISIBLE)
+            elif ALPHA in note:
                 is_opaque = np.asarray(image.convert("RGBA"))[..., 3].min() == 255
                 note = "; ".join(part for part in note.split("; ") if part != ALPHA) if is_opaque else note.replace(ALPHA, _TRANSPARENT)
         notes.append(note)
@@ -127,7 +131,7 @@ class Problems:
     @property
     def clean(self) -> bool:
         "No file that cannot be used, no photograph in two splits or classes, no class without a score, no outdated split, no image that training sees as black, and a run would take the rest."
-        is_dark = any(_DARK in note for note in self.odd)
+        is_dark = any(_DARK in note or _INVISIBLE in note for note in self.odd)
         return not (self.bad or self.leaks or self.disputed or self.refusal or self.unscored or self.changes.is_stale or is_dark)
 
 
@@ -189,6 +193,7 @@ def check_dataset(
     places = places or {path: Item(path, 0, None, str(root / path)) for path in files["path"]}
     try:
         unscored = data_set_of(root, table).unscored
+        refuse_masks(root, table["path"], depth=2)
     except UserError as e:
         refusal = str(e)
     files["split"] = np.array(SPLITS)[files["split"]]
@@ -263,6 +268,8 @@ def problems_text(
     for title, groups in (("in more than one split: validation would include training data", found.leaks), ("in more than one class: only one can be right", found.disputed), ("within one split", within)):
         if groups:
             lines += [f"{len(groups)} image{'s are' if len(groups) > 1 else ' is'} duplicated {title}", _some([g[0][1] + "".join(f" {'~' if path in found.inexact else '='} {path}" for _, path in g[1:]) for g in groups], most)]
+    if found.inexact:
+        lines.append("= marks equal files; ~ marks images that look the same, so compare them before you delete one")
     if found.beside:
         lines += [f"{_files(len(found.beside))} in no class folder, so that no run reads {'it' if len(found.beside) == 1 else 'them'}:", _some(found.beside, min(most, 5))]
     if found.aside:

@@ -21,7 +21,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from concurrent.futures.process import BrokenProcessPool
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from importlib import import_module
@@ -42,11 +42,10 @@ from ..base.storage import best_effort, retry
 from ..base.torch_patches import main_not_imported
 from ..core import UserError, cores, own_folder, stop_if_asked, write_atomic
 from ..base.locks import Lock
-from .images import CONVERTIBLE, UNREAD, Look, inspect, is_named_image
-from .layouts import not_a_folder, what_is_there
+from .images import ALPHA, CONVERTIBLE, UNREAD, Look, inspect, is_named_image
+from .layouts import not_a_folder, splits_in_name, what_is_there
 from .rscd import CLASSES, is_rscd, label_of
 from .duplicates import Opener, camera_twins
-from .training_copies import copies_of_training
 
 # %% ../../nbs/data/12_dataset.ipynb #0534ea16
 SPLITS = ("train", "val", "test")
@@ -110,8 +109,9 @@ MOST_CLASSES = 10_000
 def _ask_about_slips(root: Path, where: dict[str, str]) -> None:  # raises UserError; `where`: class -> its folder
     "Ask about a class that looks like a misspelt one of RSCD among RSCD's."
     odd = [name for name in where if name not in CLASSES]
+    words = {word for name in CLASSES for word in name.split("_")}
     if len(odd) < len(where) - len(odd):
-        for name in odd:
+        for name in [name for name in odd if not words.issuperset(name.split("_"))]:  # dry_asphalt merges classes
             if close := difflib.get_close_matches(name.lower().replace("-", "_").replace(" ", "_"), CLASSES, n=1, cutoff=0.8):
                 raise UserError(f"{root / where[name]} is not a class of RSCD, as most others here are; did you mean {close[0]!r}? Rename it; a new class needs a more distinct name.")
 
@@ -365,7 +365,7 @@ def _earlier_digests(found: Listing, looks: list[Look]) -> list[str]:
 def _unconverted(paths: Sequence[str], looks: Sequence[Look]) -> list[int]:  # positions
     "The images among files, without those that `rscd data convert` gave a JPEG: that is there, too."
     there = set(paths)
-    return [i for i, (path, look) in enumerate(zip(paths, looks)) if not (look.aside or look.problem.endswith(CONVERTIBLE) and f"{path}.jpg" in there)]
+    return [i for i, (path, look) in enumerate(zip(paths, looks)) if not (look.aside or (look.problem.endswith(CONVERTIBLE) or ALPHA in look.note) and f"{path}.jpg" in there)]
 
 
 def photographs_among(
@@ -531,6 +531,30 @@ def manifest(
     table = rows_listed(table, when)
     return table.select(columns) if columns else table
 
+# %% ../../nbs/data/12_dataset.ipynb #bf8c02dc
+def found_once(
+    name: str,  # of the result; change it whenever `find` gives another one
+    root: Path,  # the data folder
+    table: pa.Table,  # its manifest
+    find: Callable[[Path, pa.Table], list[str]],  # returns paths
+) -> list[str]:  # raises UserError
+    "The result of `find`, which is computed once for the same images."
+    file = f"{name}-{facts_of(table)['digest']}.json"
+    places = [place.with_name(file) for place in _places(root)[1:]]
+    with once_per_node(file):
+        for place in places:
+            with suppress(OSError, ValueError):
+                return json.loads(place.read_bytes())
+        try:
+            paths = find(root, table)
+        except OSError as e:
+            raise UserError(f"cannot read {e.filename}: {e.strerror}; check its permissions and links.") from None
+        for place in places:
+            with best_effort():
+                write_atomic(place, json.dumps(paths))
+                break
+    return paths
+
 # %% ../../nbs/data/12_dataset.ipynb #fc72b03c
 class Paths(Sequence):
     "Full paths, made when asked for."
@@ -621,7 +645,8 @@ def no_such_split(root: Path, split: str) -> UserError:
 def _has_classes(root: Path) -> bool:
     "Tell whether a folder holds a split with class folders, or folders of photographs that may be classes."
     folders = [root / e.name for e in visible_entries(root) if e.is_dir()]
-    return any(e.is_dir() for folder in folders if folder.name.lower() in NAMES["train"] for e in visible_entries(folder)) or len(folders) > 1
+    others = [folder for folder in folders if not splits_in_name(folder.name) and any(is_named_image(e.name) for e in visible_entries(folder))]
+    return any(e.is_dir() for folder in folders if folder.name.lower() in NAMES["train"] for e in visible_entries(folder)) or len(others) > 1
 
 
 def _hint(root: Path, folders: list[str]) -> str:
@@ -696,57 +721,9 @@ def list_images(root: Path) -> pa.Table:  # rows of NOW and FORMERLY; raises Use
     if not root.is_dir():
         raise UserError(f"there is no data folder {root}; name another, in a configuration with data.root, or generate synthetic images with: rscd data synthetic {quote(str(root))}")
     try:
-        return retry(manifest, root, columns=["path", "split", "label", "problem", "new", "listed", "bytes", "print"], when=NOW + FORMERLY)  # a rank need not hold the rest
+        return retry(manifest, root, columns=["path", "split", "label", "problem", "new", "listed", "bytes", "print", "note"], when=NOW + FORMERLY)  # a rank need not hold the rest
     except OSError as e:
         raise UserError(f"cannot read {e.filename}: {e.strerror}; check its permissions and links.") from None
-
-
-def _as_begun(facts: dict, trained_on: str) -> bool:
-    "True if a run began with the images that an earlier version read."
-    return trained_on != facts["digest"] and trained_on in (facts["former"], *facts["earlier"])
-
-
-def select_images(root: Path, table: pa.Table, on_bad_image: str, trained_on: str) -> pa.Table:  # raises UserError
-    "The rows of `list_images` that a run reads; arguments as for `read_dataset`."
-    as_begun = _as_begun(facts := facts_of(table), trained_on)
-    table = rows_listed(table, FORMERLY if as_begun else NOW)
-    if on_bad_image == "stop":
-        check_bad(root, table)
-    if as_begun:
-        table = table if trained_on == facts["former"] else table.filter(pc.invert(table["new"]))
-        return table.replace_schema_metadata({"rscd": json.dumps(facts | {"digest": trained_on})})
-    return table if trained_on == facts["digest"] else _without_copies(root, table)
-
-
-def _without_copies(root: Path, table: pa.Table) -> pa.Table:  # raises UserError
-    "Drop the validation images that are copies of training images. That changes the digest, so a run that began with them keeps them, and is not compared with later ones."
-    facts, is_copy = facts_of(table), copies_of_training(root, table, SPLITS.index("val"))
-    if not is_copy.any():
-        return table
-    facts |= {"copies": int(is_copy.sum()), "digest": hashlib.blake2b(f"{facts['digest']} without copies".encode(), digest_size=16).hexdigest()}
-    return table.filter(pa.array(~is_copy)).replace_schema_metadata({"rscd": json.dumps(facts)})
-
-
-def scored_test_images(data: RoadData) -> Split:  # raises UserError
-    "The test images that are not copies of training images."
-    table = list_images(data.root)
-    copies = set(Paths(data.root, table["path"].filter(pa.array(copies_of_training(data.root, table, SPLITS.index("test")))))[:])
-    kept = [i for i, path in enumerate(data.test.paths) if path not in copies]
-    return Split([data.test.paths[i] for i in kept], np.asarray(data.test.labels)[kept])
-
-
-def log_listing(data: RoadData, table: pa.Table, trained_on: str) -> None:
-    "Log which files of `list_images` are left out, and which folder is used for validation."
-    root, as_begun = data.root, _as_begun(facts := facts_of(table), trained_on)
-    if "RANK" not in os.environ:  # the launcher has said it
-        if as_begun and trained_on == facts["former"]:
-            logger.info(f"{root}: the run resumes with its original images; new runs support more formats, and count an image stored in two formats once")
-        elif as_begun:
-            logger.info(f"{root}: the run resumes with its original images; new runs also read subfolders and images with a wrong extension")
-        if data.scored.lower() in NAMES["test"]:
-            logger.info(f"{root} has no val/: {data.scored}/ is used for validation")
-        if aside := "" if as_begun and trained_on == facts["former"] else said_of_aside(table):
-            logger.info(f"{root}: {aside}")
 
 # %% ../../nbs/data/12_dataset.ipynb #8119b659
 def data_set_of(root: Path, table: pa.Table) -> RoadData:

@@ -21,12 +21,12 @@ from .image_formats import RAW, open_picture, register_heic
 from .images import CONVERTIBLE, OTHERS, Look
 
 # %% ../../nbs/data/duplicates.ipynb #6da5e175
-_UNREAD = {*OTHERS, *RAW, ".hif"}  # endings of formats that training does not read
+_CONVERTED = {*OTHERS, *RAW, ".hif", ".png", ".webp"}  # endings of files that may get a JPEG
 
 
 def _original(path: str) -> str:
     "The file that `rscd data convert` has made a JPEG of; any other path as it is."
-    return path[:-4] if path.endswith(".jpg") and os.path.splitext(path[:-4])[1].lower() in _UNREAD else path
+    return path[:-4] if path.endswith(".jpg") and os.path.splitext(path[:-4])[1].lower() in _CONVERTED else path
 
 
 def stem_of(

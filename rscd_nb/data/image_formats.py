@@ -132,7 +132,31 @@ def eight_bits(
     levels = np.asarray(image).clip(0, 65535).astype(np.uint16)  # a PNG's 16 bits may come in 32
     return Image.fromarray((levels >> 8).astype(np.uint8))
 
+# %% ../../nbs/data/image_formats.ipynb #34ed4a6b
+def drawing_background(image: Image.Image) -> str | None:
+    "The background for an image that is mostly lost without its alpha channel; None for any other."
+    if not image.has_transparency_data:
+        return None
+    pixels = np.asarray(image.convert("RGBA"))
+    canvas, strokes = pixels[pixels[..., 3] < 16, :3], pixels[pixels[..., 3] >= 64, :3]
+    if not len(strokes) or len(canvas) < len(strokes) / 4:
+        return None
+    color = np.median(canvas, axis=0).astype(np.int16)
+    if (np.abs(strokes - color).max(1) < 16).mean() < 0.5:
+        return None
+    return "white" if color.mean() < 128 else "black"
 
+
+def drawings_among(root: str, paths: list[str]) -> list[str]:
+    "The files that have a `drawing_background`."
+    found = []
+    for path in paths:
+        with suppress(Exception), Image.open(f"{root}/{path}") as image:  # whoever reads a damaged file names the cause
+            if drawing_background(image):
+                found.append(path)
+    return found
+
+# %% ../../nbs/data/image_formats.ipynb #c53f3af4
 def open_picture(
     file: str | PathLike | BinaryIO,  # in any format that Pillow reads, or a camera's RAW file
     upright: bool = True,  # turn it as its camera noted
@@ -143,6 +167,8 @@ def open_picture(
     image = (ImageOps.exif_transpose(image) or image) if upright else image
     exif, profile = image.getexif(), image.info.get("icc_profile")
     image = eight_bits(image)
+    if background := drawing_background(image):
+        image = Image.alpha_composite(Image.new("RGBA", image.size, background), image.convert("RGBA"))
     if profile and image.mode in ("RGB", "RGBA", "CMYK"):
         with suppress(ImageCms.PyCMSError, OSError):  # a damaged profile is none
             ours, theirs = ImageCms.createProfile("sRGB"), ImageCms.ImageCmsProfile(io.BytesIO(profile))

@@ -4,7 +4,8 @@
 
 # %% auto #0
 __all__ = ['HEAD', 'TAIL', 'LARGEST', 'SIZE', 'ENDINGS', 'OTHERS', 'UNREAD', 'CONVERTIBLE', 'TURNED', 'DAMAGED', 'LFS_START',
-           'LFS_POINTER', 'ALPHA', 'SIXTEEN_BITS', 'FOLDER', 'is_named_image', 'Look', 'look_into', 'inspect']
+           'LFS_POINTER', 'ALPHA', 'DRAWING', 'SIXTEEN_BITS', 'FOLDER', 'is_named_image', 'Look', 'look_into',
+           'inspect']
 
 # %% ../../nbs/data/11_images.ipynb #21ddd62d
 import io
@@ -35,6 +36,7 @@ DAMAGED = "is damaged inside: part of its image data is corrupt"  # the problem 
 LFS_START = b"version https://git-lfs"  # of the text file that Git LFS leaves in place of a file it has not fetched
 LFS_POINTER = "is a Git LFS pointer (fetch the content with `git lfs pull`)"  # the problem of such a file
 ALPHA = "has an alpha channel, which training ignores"  # a note; only decoding shows whether a pixel is transparent
+DRAWING = "is a drawing on a transparent canvas, which training would see as blank"  # only decoding shows it
 SIXTEEN_BITS = "has 16 bits per channel, of which training uses the upper 8"  # a note
 FOLDER = "is a folder among the images"  # the problem of one
 

@@ -7,9 +7,19 @@ __all__ = ['parquet_files', 'what_is_there', 'not_a_folder']
 
 # %% ../../nbs/data/layouts.ipynb #6061c874
 import os
+import re
 import tarfile
 from pathlib import Path
 from shlex import quote
+
+# %% ../../nbs/data/layouts.ipynb #07f9559d
+_SPLIT_WORDS = {"train": "train(ing|val)?", "val": "val(i|id|idation)?|dev|eval(uation)?", "test": "test(ing)?"}
+
+
+def splits_in_name(name: str) -> set[str]:
+    "The splits that the words of a name or a path stand for."
+    words = re.sub("[^a-z]+", " ", re.sub("(?<=[a-z])(?=[A-Z])", " ", name).lower())
+    return {split for split, word in _SPLIT_WORDS.items() if re.search(rf"\b({word})(set|data)?\b", words)}
 
 # %% ../../nbs/data/layouts.ipynb #360fd711
 _PACKED = (".tar", ".tar.gz", ".tgz", ".tar.bz2", ".tar.xz", ".tar.zst", ".zip", ".7z", ".rar")
@@ -40,8 +50,23 @@ def _holds_its_folder(archive: Path, stem: str) -> bool:
 def parquet_files(
     root: Path,  # a folder
 ) -> list[Path]:
-    "Parquet files in a folder and in those in it, as the Hugging Face Hub has them."
-    return sorted(path for pattern in ("", "[!.]*/") for path in root.glob(f"{pattern}[!.]*.parquet"))
+    "The parquet files at any depth, except in hidden folders."
+    found = root.rglob("*.parquet", case_sensitive=False)
+    return sorted(path for path in found if not any(part[0] == "." for part in path.relative_to(root).parts))
+
+
+def _labels_files(root: Path, files: list[Path]) -> list[Path]:
+    "One table for each split, beside the splits' folders or in them; otherwise the likeliest table."
+    tables = [path for path in files if path.suffix.lower() in _TABLES]
+    lists = [path for path in files if path.suffix.lower() == ".txt"]
+    folders = sorted(path for path in root.iterdir() if path.is_dir() and splits_in_name(path.name))
+    inside = [path for folder in folders for path in sorted(folder.iterdir()) if path.suffix.lower() in _TABLES]
+    for group in (tables, lists, inside):
+        named = {path: splits for path in group if len(splits := splits_in_name(str(path.relative_to(root)))) == 1}
+        if len(named) > 1 and {"train"} in named.values():
+            return list(named)
+    likely = ("label", "class", "train")  # in the name of a table of classes
+    return sorted(tables or inside, key=lambda path: not any(word in path.name.lower() for word in likely))[:1]
 
 
 def what_is_there(
@@ -60,11 +85,10 @@ def what_is_there(
         name = parquet[0].relative_to(root)
         command = f"rscd data convert {quote(home)} {quote(sorted_home)}"
         return f"images in parquet files ({name}); write them to folders: {command}"
-    if tables := [path for path in files if path.suffix.lower() in _TABLES]:
-        likely = ("label", "class", "train")  # in the name of a table of classes
-        table = min(tables, key=lambda path: not any(word in path.name.lower() for word in likely))
-        command = f"rscd data split {quote(home)} --labels {quote(str(table))} --out {quote(sorted_home)}"
-        return f"{table.name}; if it lists the images' classes, create class folders with: {command}"
+    if tables := _labels_files(root, files):
+        options = " ".join(f"--labels {quote(str(table))}" for table in tables)
+        command = f"rscd data split {quote(home)} {options} --out {quote(sorted_home)}"
+        return f"{tables[0].relative_to(root)}; if it lists the images' classes, create class folders with: {command}"
     return ""
 
 

@@ -21,6 +21,7 @@ from rscd_nb.base.storage import retry
 from rscd_nb.data.archives import Item, content_of
 from rscd_nb.data.dataset import for_all_files
 from rscd_nb.data.image_formats import eight_bits
+from rscd_nb.data.same_photograph import confirmed_copies
 
 # %% ../../nbs/data/near_duplicates.ipynb #668d6cbd
 _SIGNATURE = np.dtype([("hash", bool, 64), ("thumbnail", np.uint8, 256), ("color", np.float32, 3)])
@@ -90,6 +91,28 @@ def _groups(signatures: np.ndarray) -> np.ndarray:  # (N,)
         group = connected_components(coo_array((np.ones(len(one)), (one, other)), (n, n)), directed=False)[1][group]
     return group
 
+# %% ../../nbs/data/near_duplicates.ipynb #52977285
+_LARGEST_GROUP = 1000
+
+
+def _confirm(_: str, groups: list[list[Item]]) -> list[list[int]]:
+    return [confirmed_copies(files) for files in groups]
+
+
+def _confirmed(root: Path, files: Sequence[Item], signatures: np.ndarray) -> np.ndarray:  # (N,)
+    "A number for each file, shared by the files that show one photograph."
+    proposed = _groups(signatures)
+    rows = np.flatnonzero(np.bincount(proposed)[proposed] > 1)
+    rows = rows[np.lexsort((signatures["color"][rows, 0], proposed[rows]))]
+    groups = np.split(rows, np.flatnonzero(np.diff(proposed[rows])) + 1)
+    parts = [group[k : k + _LARGEST_GROUP] for group in groups for k in range(0, len(group), _LARGEST_GROUP)]
+    task = import_module("rscd_nb.data.near_duplicates")._confirm
+    found = for_all_files(task, root, [[files[k] for k in part] for part in parts], "comparing images", 2000, chunk=10)
+    numbers = np.arange(len(files))
+    for part, copies in zip(parts, found):
+        numbers[part] = part[copies]
+    return numbers
+
 
 def duplicate_groups(
     root: Path,  # the data folder
@@ -99,6 +122,7 @@ def duplicate_groups(
     "A number for each image, shared by its exact copies and near-duplicates."
     distinct = dict(zip(contents, files))
     task = import_module("rscd_nb.data.near_duplicates")._signatures  # by a name that another process finds
-    packed = for_all_files(task, root, list(distinct.values()), "hashing images", few=5000, chunk=100)
-    group = dict(zip(distinct, _groups(np.frombuffer(b"".join(packed), _SIGNATURE)).tolist()))
+    files = list(distinct.values())
+    packed = for_all_files(task, root, files, "hashing images", few=5000, chunk=100)
+    group = dict(zip(distinct, _confirmed(root, files, np.frombuffer(b"".join(packed), _SIGNATURE)).tolist()))
     return [group[content] for content in contents]

@@ -18,8 +18,9 @@ import numpy as np
 from ..config import DataConfig
 from ..core import UserError, is_own
 from ..custom.edits import editable
-from .dataset import RoadData, data_set_of, list_images, log_listing, select_images
+from .dataset import RoadData, data_set_of, list_images
 from .partition import by_classes, class_members, custom_shards, editable_partition, in_parts, shards_of
+from .selection import log_listing, select_images
 
 if TYPE_CHECKING:  # listing a folder does not load torch
     import torch

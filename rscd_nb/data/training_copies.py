@@ -12,12 +12,15 @@ from pathlib import Path
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from rscd_nb.base.storage import read_bytes
 from rscd_nb.core import UserError
+from rscd_nb.data.archives import Item
+from rscd_nb.data.dataset import found_once
 
 # %% ../../nbs/data/training_copies.ipynb #c6566b45
-def copies_of_training(
+def exact_copies(
     root: Path,  # the data folder
     table: pa.Table,  # its manifest, with the columns path, split, problem, bytes and print
     split: int,  # 1 for validation, 2 for test
@@ -41,7 +44,29 @@ def copies_of_training(
     is_copy = np.zeros(len(table), dtype=bool)
     for row in scored[np.isin(keys[scored], list(originals))].tolist():
         is_copy[row] = digest(row) in map(digest, originals[keys[row]])
-    if len(scored) and is_copy[scored].all():
-        folder = root / table["path"][int(scored[0])].as_py().partition("/")[0]
+    return is_copy
+
+# %% ../../nbs/data/training_copies.ipynb #0a385c49
+def _find_near_copies(root: Path, table: pa.Table) -> list[str]:
+    from rscd_nb.data.near_duplicates import duplicate_groups  # loads SciPy
+
+    usable = table.filter(pc.field("problem") == "")
+    paths, is_training = usable["path"].to_pylist(), usable["split"].to_numpy() == 0
+    groups = np.array(duplicate_groups(root, [Item(path, 0, None, f"{root}/{path}") for path in paths], paths))
+    return [paths[row] for row in np.flatnonzero(np.isin(groups, groups[is_training]) & ~is_training)]
+
+
+def copies_of_training(
+    root: Path,  # the data folder
+    table: pa.Table,  # its manifest
+    split: int,  # 1 for validation, 2 for test
+) -> np.ndarray:  # a bool for each row; raises UserError
+    "Which images of a split are exact copies or near-duplicates of a training image."
+    near = set(found_once("copies", root, table, _find_near_copies))
+    is_scored = (table["split"].to_numpy() == split) & (table["problem"].to_numpy() == "")
+    is_copy = exact_copies(root, table, split)
+    is_copy[is_scored] |= np.array([path in near for path in table["path"].filter(is_scored).to_pylist()], bool)
+    if is_scored.any() and is_copy[is_scored].all():
+        folder = root / table["path"][int(is_scored.argmax())].as_py().partition("/")[0]
         raise UserError(f"all images in {folder} are copies of training images; replace them by other images.")
     return is_copy

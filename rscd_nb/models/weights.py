@@ -124,13 +124,17 @@ def _without_prefix(state: dict[str, Tensor], own: dict[str, Tensor]) -> dict[st
 
 
 def _new_layer(state: dict[str, Tensor], own: dict[str, Tensor]) -> str:  # empty: none
-    "Name of the layer that gives the logits, if the file has it for another number of classes, or lacks it."
+    "Name of the layer that gives the logits, if the file has another one or none."
     changed = [name for name in own if name in state and state[name].shape != own[name].shape]
     layers = {name.rpartition(".")[0] for name in changed}
     if len(layers) == 1 and all(state[name].shape[1:] == own[name].shape[1:] for name in changed):
         return layers.pop()
-    last = next(reversed(own)).rpartition(".")[0]
-    return "" if any(name.startswith(f"{last}.") for name in state) else last
+    last = next(reversed(own))
+    layer, head = last.rpartition(".")[0], last.partition(".")[0]
+    theirs, ours = ({name for name in some if name.startswith(f"{head}.")} for some in (state, own))
+    if theirs - ours and 2 * len(ours) < len(own):  # another head, such as an MLP
+        return head
+    return "" if any(name.startswith(f"{layer}.") for name in state) else layer
 
 
 def _difference(state: dict[str, Tensor], own: dict[str, Tensor]) -> str:  # empty: none

@@ -132,7 +132,7 @@ def _copies_text(name: str, runs: Sequence[Run]) -> str:
     copies = [counted(count, kind) for kind, count in counts.items() if count]
     if not copies:
         return ""
-    return f"Exact copies of training images are left out of the scores on {plain(name)}: {listed(copies)}."
+    return f"Copies of training images are left out of the scores on {plain(name)}: {listed(copies)}."
 
 
 def _shards_text(rows: Sequence[Row]) -> str:

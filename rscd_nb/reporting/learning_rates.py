@@ -112,6 +112,8 @@ def rates_section(report: RunSet) -> Iterator[Block]:
         + " on the seeds that its rates share"
         + ", among those with the smallest share of diverged seeds" * has_diverged
         + ".",
+        "Rates that share further seeds with the winner are compared again, with those too."
+        * any(len({len(row.all_runs) for row in search}) > 1 for search in searches.values()),
         f"Only one rate was tried for {_names(untuned)}." * bool(untuned),
     )
     spread = ": mean and range over seeds" * any(row.runs[1:] for row in rows)

@@ -18,9 +18,10 @@ from rscd_nb.analysis.factors import HARDWARE, Row, at_best_rates, baselines, by
 from rscd_nb.analysis.figures import figure_text
 from rscd_nb.analysis.number_format import brief, counted, listed, plain, speed_in_words
 from rscd_nb.analysis.row_styles import row_styles
-from rscd_nb.analysis.runs import Run, grouped
+from rscd_nb.analysis.runs import Run, grouped, seeds_of
 from rscd_nb.analysis.simulated_times import Timing, images_per_worker, timings_of
-from rscd_nb.analysis.training_time import steps_to
+from rscd_nb.analysis.statistics import FEWEST, interval
+from rscd_nb.analysis.training_time import mean_steps_to
 from rscd_nb.clock.cluster import Scenario
 from rscd_nb.clock.timeline import MAX_RANKS, draw_timelines
 from rscd_nb.reporting.blocks import Block, Plot, Table, paragraph
@@ -62,26 +63,44 @@ def _conditions(scenario: Scenario, rows: Sequence[Row], timings: Timings) -> st
 # %% ../../nbs/reporting/times.ipynb #6789625e
 def _target(rows: Sequence[Row]) -> int:
     best = max(row.top1 for row in rows)
-    runs = [run for row in rows if row.top1 >= 0.8 * best for run in row.runs]
-    return math.floor(min(max(line["top1"] for line in run.scores) for run in runs))
+    return math.floor(min(run.top1 for row in rows if row.top1 >= 0.8 * best for run in row.runs))
 
 
-def _seconds_to(row: Row, target: float, timings: Timings) -> float:
-    "The mean over the seeds; nan if one does not reach the target."
-    steps = [steps_to(run, target) for run in row.runs]
-    return float(np.mean([math.nan if n is None else timings[id(run)].at(n) for run, n in zip(row.runs, steps)]))
+def _seconds_to(runs: Sequence[Run], target: float, timings: Timings) -> float:
+    "When the runs' mean curve reaches the target; nan if a run ends below it."
+    if min(run.top1 for run in runs) < target:
+        return math.nan
+    steps = mean_steps_to(runs, target)
+    return float(np.mean([timings[id(run)].at(steps) for run in runs]))
+
+
+def _speedup(row: Row, baseline: Row, target: float, timings: Timings) -> str:
+    "The ratio of the times to the target, with a 95 % interval from leaving out each seed in turn."
+
+    def log_ratio(without: object = None) -> float:
+        sides = ([run for run in side.runs if seeds_of(run) != without] for side in (baseline, row))
+        theirs, ours = (_seconds_to(runs, target, timings) for runs in sides)
+        return math.log(theirs / ours) if theirs and ours else math.nan
+
+    if math.isnan(whole := log_ratio()):
+        return MISSING
+    if row is baseline or min(len(row.runs), len(baseline.runs)) < FEWEST:
+        return brief(math.exp(whole))
+    seeds = {seeds_of(run) for run in row.runs + baseline.runs}
+    margin = (len(seeds) - 1) * interval([log_ratio(seed) for seed in seeds])[1]
+    return "{} ({}–{})".format(*(brief(math.exp(whole + k * margin)) for k in (0, -1, 1)))
 
 
 def _numbers(rows: Sequence[Row], timings: Timings) -> pd.DataFrame:
     targets = {row: _target(same) for same in by_condition(rows) for row in same}
-    reached, baseline = {row: _seconds_to(row, targets[row], timings) for row in rows}, baselines(rows)
+    reached, baseline = {row: _seconds_to(row.runs, targets[row], timings) for row in rows}, baselines(rows)
     return pd.DataFrame(
         {
             "step": np.mean([timings[id(run)].step for run in row.runs]),
             "whole": np.mean([timings[id(run)].at(run.record["steps"]) for run in row.runs]),
             "target": targets[row],
             "reached": reached[row],
-            "speedup": reached[baseline[row]] / reached[row] if reached[row] else math.nan,
+            "speedup": _speedup(row, baseline[row], targets[row], timings),
         }
         for row in rows
     )
@@ -94,13 +113,14 @@ def _table(rows: Sequence[Row], numbers: pd.DataFrame) -> Table:
         f"training time ({unit})": cells(numbers["whole"] / TIME_UNITS[unit], significant),
         "target (%)": [*map(str, numbers["target"])],
         f"time to target ({unit})": cells(numbers["reached"] / TIME_UNITS[unit], significant),
-        "speedup": cells(numbers["speedup"], brief),
+        "speedup": [*numbers["speedup"]],
     }
     caption = paragraph(
         "Simulated times, as means over the seeds. The training time is that of all steps and of the final mean of "
-        "the replicas. The target is a top-1 accuracy, and the time to it is interpolated "
-        "between validations. The speedup is the baseline's time to the target over the method's.",
-        f"{MISSING} marks a target that a run did not reach." * bool(numbers["reached"].isna().any()),
+        "the replicas. The target is a top-1 accuracy, and the time to it is that after which the mean curve of "
+        "@fig-simulated-time stays at or above it. The speedup is the baseline's time to the target over the method's.",
+        "In parentheses is its 95 % jackknife interval over the seeds." * any("(" in s for s in numbers["speedup"]),
+        f"{MISSING} marks a method with a run that ends below the target." * bool(numbers["reached"].isna().any()),
     )
     return Table(pd.DataFrame(columns), "simulated-times", caption)
 

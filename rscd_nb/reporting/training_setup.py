@@ -181,7 +181,10 @@ def hardware_text(row: Row) -> str:
     kind = "CPU" if row.all_runs[0].record["device"] == "cpu" else "GPU"
     details = ", ".join(filter(None, (factors["hardware"], phrase("cores", factors["cores"]))))
     if factors["simulated"]:
-        return plain(f"{counted(factors['workers'], 'worker')} simulated in one {kind} process ({details})")
+        workers, per_node = counted(factors["workers"], "worker"), factors["workers_per_node"]
+        if per_node and 1 < per_node < factors["workers"]:
+            workers = f"{factors['workers'] // per_node} nodes of {per_node} workers,"
+        return plain(f"{workers} simulated in one {kind} process ({details})")
     link = f", over an {phrase('network', factors['network'])}" if factors["network"] else ""
     link += ", communicating by gloo" * (kind == "CPU" and factors["workers"] > 1)
     return plain(f"{counted(factors['workers'], f'{kind} worker')} on {factors['nodes']} ({details}){link}")

@@ -7,9 +7,11 @@ __all__ = []
 
 # %% ../../nbs/reporting/update_rules.ipynb #1391efc2
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import repeat
 
 import matplotlib.pyplot as plt
+from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from ..analysis.factors import Row
@@ -22,6 +24,7 @@ from ..core import UserError, is_own
 from ..distributed.topology import Topology, draw_rounds, make_topology
 from .blocks import PAGE_WIDTH, Block, Plot, paragraph
 from .custom_parts import part_blocks, part_of
+from .references import cite, references_in
 from .run_set import RunSet, about, either
 
 # %% ../../nbs/reporting/update_rules.ipynb #23c65e48
@@ -116,23 +119,23 @@ RULES = {  # by name: what the method does, and its formula
 }
 
 
-REFERENCES = {  # by name in RULES: the relation to a paper, its authors, and its number on arXiv
-    "All-Reduce": ("", "Li et al. 2020", "2006.15704"),
-    "Local SGD": ("", "Stich 2018", "1805.09767"),
-    "DiLoCo": ("", "Douillard et al. 2023", "2311.08105"),
-    "decent-dp": ("", "Wang et al. 2025", "2410.11998"),
-    "Gossip (adapt-while-communicate)": ("after ", "Lian et al. 2017", "1705.09056"),
-    "Gossip (adapt-then-combine)": ("after ", "Lian et al. 2017", "1705.09056"),
-    "Streaming DiLoCo": ("", "Douillard et al. 2025", "2501.18512"),
-    "Streaming gossip": ("after ", "Douillard et al. 2025", "2501.18512"),
-    _SPARSE: ("after ", "Sarfi et al. 2025", "2508.15706"),
-    "Quasi-global momentum": ("", "Lin et al. 2021", "2102.04761"),
-    "Gradient tracking": ("", "Pu and Nedić 2021", "1805.11454"),
-    "Exact diffusion": ("", "Yuan et al. 2019", "1702.05122"),
-    "Push-sum": ("", "Assran et al. 2019", "1811.10792"),
-    "RelaySGD": ("", "Vogels et al. 2021", "2110.04175"),
-    "NoLoCo": ("", "Kolehmainen et al. 2025", "2506.10911"),
-    "Eager DiLoCo": ("", "Kale et al. 2025", "2502.12996"),
+REFERENCES = {  # by name in RULES: the relation to a paper, and its number on arXiv
+    "All-Reduce": ("", "2006.15704"),
+    "Local SGD": ("", "1805.09767"),
+    "DiLoCo": ("", "2311.08105"),
+    "decent-dp": ("", "2410.11998"),
+    "Gossip (adapt-while-communicate)": ("after ", "1705.09056"),
+    "Gossip (adapt-then-combine)": ("after ", "1705.09056"),
+    "Streaming DiLoCo": ("", "2501.18512"),
+    "Streaming gossip": ("after ", "2501.18512"),
+    _SPARSE: ("after ", "2508.15706"),
+    "Quasi-global momentum": ("", "2102.04761"),
+    "Gradient tracking": ("", "1805.11454"),
+    "Exact diffusion": ("", "1702.05122"),
+    "Push-sum": ("", "1811.10792"),
+    "RelaySGD": ("", "2110.04175"),
+    "NoLoCo": ("", "2506.10911"),
+    "Eager DiLoCo": ("", "2502.12996"),
 }
 
 
@@ -165,7 +168,7 @@ def _compression(factors: dict) -> str:
     formats = {
         "bf16": "rounded to bfloat16",
         "lowrank": f"compressed to factors of rank {factors['wire_rank']}"
-        + " ([PowerSGD](https://arxiv.org/abs/1905.13727))" * (factors["strategy"] == "allreduce"),
+        + f" (PowerSGD, {cite('1905.13727')})" * (factors["strategy"] == "allreduce"),
         "topk": "compressed by top-k sparsification",
         "sparse": "reduced to the largest of every 32 values",
         **{f"int{bits}": f"quantized to {bits} bits per value" for bits in (2, 4, 8)},
@@ -210,7 +213,7 @@ OPTIONS = (  # whether it applies, and its sentence with the values of factors i
 _CORRECTED = "A noise correction rescales the optimizer's steps to those of the global batch."
 _BY_SIZE = (
     "A layer's interval grows as its size to the power 0.8, for the same bytes in each step (compare FedLAMA, "
-    "[Lee et al. 2021](https://arxiv.org/abs/2110.10302)). The outer step adds a moving average of the changes."
+    f"{cite('2110.10302')}). The outer step adds a moving average of the changes."
 )
 
 
@@ -254,11 +257,26 @@ def has_topology(row: Row) -> bool:
     return (is_built_in or is_recorded) and _rule_used(row) != _SPARSE and "topology" not in row.factors["unused"]
 
 
+def _workers_per_replica(run: Run) -> int:
+    "The workers that act as one: those of a node if nodes of equal size gossip."
+    if run.rule["between"] != "machines":
+        return 1
+    return run.rule["workers_per_node"] or run.record["workers_per_node"] or 1
+
+
+def _replicas_text(run: Run) -> str:
+    size = _workers_per_replica(run)
+    workers = counted(run.setting.workers if size == 1 else size, "worker")
+    return workers if size == 1 else f"{counted(run.setting.workers // size, 'node')} of {workers}"
+
+
 def topology_of(run: Run) -> Topology | None:
-    "The topology that a run used; None if it is not known."
+    "The topology between a run's replicas; None if it is not known."
     record, name, workers = run.record, run.rule["topology"], run.setting.workers
     if rounds := record.get("rounds"):
-        return Topology(own_name(name), workers, tuple(tuple(map(tuple, groups)) for groups in rounds))
+        size = _workers_per_replica(run)
+        rounds = [[tuple(dict.fromkeys(rank // size for rank in group)) for group in groups] for groups in rounds]
+        return Topology(own_name(name), workers // size, tuple(map(tuple, rounds)))
     if graph := record.get("graph"):
         entries = tuple(tuple((i, j) for i, j, _ in matrix) for matrix in graph)
         return Topology(own_name(name), workers, entries, tuple(tuple(w for *_, w in matrix) for matrix in graph))
@@ -273,7 +291,15 @@ def topology_of(run: Run) -> Topology | None:
 MAX_TOPOLOGIES, MAX_ROUNDS = 5, 6
 
 
-def draw_topologies(topologies: dict[str, Topology]) -> Figure:
+def _draw_nodes(ax: Axes, workers: int) -> None:
+    "Turn the circles of a round into boxes with a dot for each worker."
+    dots, is_roomy = "●" * workers if workers <= 4 else f"{workers}×●", len(ax.texts) <= 4
+    for node, text in enumerate(ax.texts):
+        text.set(text=f"node {node}\n{dots}" if is_roomy else dots, fontsize=6.5 if is_roomy else 4)
+        text.set_bbox({"boxstyle": "round", "facecolor": "0.94", "edgecolor": "0.3"})
+
+
+def draw_topologies(topologies: dict[str, Topology], workers_per_replica: Iterable[int] = repeat(1)) -> Figure:
     "A line of the first rounds for each topology, by its label."
     columns = min(MAX_ROUNDS, max(len(topology.rounds) for topology in topologies.values()))
     size = min(PAGE_WIDTH / (columns + 0.8), 1.45)
@@ -284,12 +310,14 @@ def draw_topologies(topologies: dict[str, Topology]) -> Figure:
         squeeze=False,
         layout="constrained",
     )
-    for (label, topology), line in zip(topologies.items(), axes):
+    for (label, topology), workers, line in zip(topologies.items(), workers_per_replica, axes):
         draw_rounds(topology, line)
         for number, ax in enumerate(line, 1):
             title = f"round {number}" if len(topology.rounds) > 1 else "every round"
             ax.set_title(title * (number <= len(topology.rounds)), fontsize=8)
             ax.axis("off")
+            if workers > 1:
+                _draw_nodes(ax, workers)
         text = figure_text(label, 16)
         line[0].text(-0.05, 0.5, text, transform=line[0].transAxes, ha="right", va="center", fontsize=8)
     return fig
@@ -297,7 +325,7 @@ def draw_topologies(topologies: dict[str, Topology]) -> Figure:
 
 def _gaps_text(rows: Sequence[Row]) -> str:
     gaps = dict.fromkeys(
-        f"{gap:.2g} for {plain(own_name(row.factors['topology']))} with {counted(row.factors['workers'], 'worker')}"
+        f"{gap:.2g} for {plain(own_name(row.factors['topology']))} with {_replicas_text(row.all_runs[0])}"
         for row in rows
         if (gap := row.all_runs[0].record.get("spectral_gap")) is not None
     )
@@ -320,10 +348,10 @@ def _definition_text(rows: Sequence[Row]) -> str:
 
 def _topology_blocks(rows: Sequence[Row]) -> Iterator[Block]:
     known = [(row, topology) for row in rows if (topology := topology_of(row.all_runs[0]))]
-    topologies, kinds = {}, grouped(known, lambda pair: pair[1])
+    topologies, kinds = {}, grouped(known, lambda pair: (pair[1], _workers_per_replica(pair[0].all_runs[0])))
+    sizes = [_workers_per_replica(row.all_runs[0]) for (row, _), *_ in kinds[:MAX_TOPOLOGIES]]
     for (row, topology), *_ in kinds[:MAX_TOPOLOGIES]:
-        between = " between nodes" * (row.factors["between"] == "machines")
-        label = f"{own_name(row.factors['topology'])}{between}, {counted(topology.world_size, 'worker')}"
+        label = f"{own_name(row.factors['topology'])}, {_replicas_text(row.all_runs[0])}"
         if (gap := row.all_runs[0].record.get("spectral_gap")) is not None:
             label = label.replace(" worker", "\xa0worker") + f", gap\xa0{gap:.2g}"
         topologies[f"{label} ({len(topologies) + 1})" if label in topologies else label] = topology
@@ -343,8 +371,10 @@ def _topology_blocks(rows: Sequence[Row]) -> Iterator[Block]:
         is_cut = any(len(topology.rounds) > MAX_ROUNDS for topology in topologies.values())
         rounds = f"the first {MAX_ROUNDS} rounds" if is_cut else "each round"
         some = f", for {MAX_TOPOLOGIES} of the {len(kinds)} topologies" * (len(kinds) > MAX_TOPOLOGIES)
-        caption = f"Workers that average their models (connected circles) in {rounds}{some}."
-        yield Plot(draw_topologies(topologies), "topologies", caption)
+        caption = f"Replicas that average their models (connected by lines) in {rounds}{some}."
+        if max(sizes) > 1:
+            caption += " A box is a node, whose workers (dots) average their gradients and share one model."
+        yield Plot(draw_topologies(topologies, sizes), "topologies", caption)
 
 # %% ../../nbs/reporting/update_rules.ipynb #840b9761
 def _names_text(rows: Sequence[Row]) -> str:
@@ -352,6 +382,20 @@ def _names_text(rows: Sequence[Row]) -> str:
     names = [*dict.fromkeys(plain(row.name) for row in rows if row.name not in ("", part_of(row, "strategy")))]
     also = "also " * any(not row.name for row in rows)
     return f"In tables and figures, it {also}appears as {listed(names)}." * bool(names)
+
+
+def _rule_text(rows: Sequence[Row]) -> str:
+    name = _rule_used(rows[0])
+    relation, paper = REFERENCES[name]
+    return paragraph(f"**{name}** ({relation}{cite(paper)})", RULES[name][0], _options_text(rows), _names_text(rows))
+
+
+def references_section(report: RunSet) -> Iterator[Block]:
+    "The papers that `methods_section` cites."
+    built_in = [row for row in report.all_rows if _rule_used(row) in RULES]
+    if entries := references_in(" ".join(map(_rule_text, grouped(built_in, _rule_used)))):
+        yield "## References"
+        yield entries
 
 
 def methods_section(report: RunSet) -> Iterator[Block]:
@@ -366,9 +410,8 @@ def methods_section(report: RunSet) -> Iterator[Block]:
             yield from part_blocks(rows, "strategy", "strategy")
             yield paragraph(_configured_text(rows), _names_text(rows))
             continue
-        (text, formula), reference = RULES[name], "({}[{}](https://arxiv.org/abs/{}))".format(*REFERENCES[name])
-        yield paragraph(f"**{name}**", reference, text, _options_text(rows), _names_text(rows))
-        yield f"$$\n{formula}\n$$"
+        yield _rule_text(rows)
+        yield f"$$\n{RULES[name][1]}\n$$"
     yield from part_blocks(report.all_rows, "wire", "compression")
     if rows := [row for row in report.all_rows if has_topology(row)]:
         yield from _topology_blocks(rows)

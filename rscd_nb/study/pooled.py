@@ -27,11 +27,13 @@ def _without_provenance(run: Run) -> Run:
 
 # %% ../../nbs/study/pooled.ipynb #30a7d976
 def _held_out(search: list[Row]) -> list[Run]:
-    "The runs whose seeds were not trained at every rate; for gossip, those at the rate that the other seeds chose."
-    (best,) = at_best_rates(search)
+    "The runs at the best rate whose seeds were not trained at every rate. For gossip, only the other seeds choose."
     chose = set.intersection(*({run.seed for run in row.runs} for row in search))
-    rows = [best] if best.factors["strategy"] == "gossip" else search
-    return [run for row in rows for run in row.runs if run.seed not in chose] or best.runs
+    (best,) = at_best_rates(search)
+    if best.factors["strategy"] == "gossip" and chose:
+        tuning = [replace(row, runs=[run for run in row.runs if run.seed in chose]) for row in search]
+        best = search[tuning.index(at_best_rates(tuning)[0])]
+    return [run for run in best.runs if run.seed not in chose] or best.runs
 
 
 def pooled_outcomes(runs: list[Run]) -> pd.DataFrame:

@@ -33,12 +33,13 @@ from ..custom.cells import is_from_cell
 from ..custom.edits import edit_error, is_edited
 from ..custom.parts import check_params, part_error
 from ..data.archives import archives_in
-from ..data.dataset import RoadData, Split, scored_test_images
+from ..data.dataset import RoadData, Split
 from ..data.loader import loader_class, reshuffles, steps_per_epoch
 from ..data.memory import check_images_fit, memory_for
 from ..data.pipeline import partition, read_dataset
 from ..data.preload import preload
-from ..data.prepare.class_folders import check_labels
+from ..data.prepare.stale_splits import check_labels
+from ..data.selection import scored_test_images
 from ..distributed.comm.process_group import gather, pick_device
 from ..models.custom import check_loss, check_optimizer
 from ..models.probes import has_custom_layers, replaces_weights

@@ -70,7 +70,7 @@ def _doubt(name: str, names: Collection[str]) -> str:
     return ""
 
 
-def _must_be_folder_name(name: str, table: Path) -> None:  # raises UserError
+def _must_be_folder_name(name: str, table: str | Path) -> None:  # raises UserError
     if re.search(r"[/\\]|^\.", name) or len(name.encode()) > 200:
         raise UserError(f"{table} has the class {name[:40]!r}, which is not a valid folder name; rename it there.")
     try:
@@ -82,7 +82,7 @@ def _must_be_folder_name(name: str, table: Path) -> None:  # raises UserError
 # %% ../../../nbs/data/prepare/class_names.ipynb #7ec0b8de
 def class_names(
     counts: Counter[str],  # of the non-empty cells in the class column
-    table: Path,  # for errors
+    table: str | Path,  # for errors
     wanted: Sequence[str] = (),  # given with --classes
 ) -> dict[str, str]:  # cell -> class, without excluded cells; raises UserError
     "Decide which cells are classes, and what they are called."

@@ -10,9 +10,11 @@ import re
 import unicodedata
 from collections.abc import Callable, Sequence
 from pathlib import Path
+from statistics import fmean
 
 from ...core import UserError
 from ..images import is_named_image
+from ..layouts import splits_in_name
 from .file_names import FileIndex, split_named
 from .tables import Row
 
@@ -23,6 +25,7 @@ _CLASS_SYNONYM = re.compile(r"category(name)?|target|choice|(class|label|categor
 _INDEX = re.compile(r"|unnamed\d+|index|idx|level0|row(id|no|num|number)?|no|nr|n")
 _SPLIT = re.compile(r"(data(set)?|traintest|trainval(test)?)?split(name)?")
 _FLAG = re.compile(r"is(train|val|test)(ing|id|idation)?(img|image|set)?")  # as fastai's is_valid
+_MAYBE_SPLIT = re.compile(r".*(split|h[eo]ldout).*|(k|cv)?fold(id)?|(sub|data)?set|partition|usage")
 
 
 def _key(header: str) -> str:
@@ -33,13 +36,30 @@ def _is_number(cell: str) -> bool:
     return bool(re.fullmatch(r"[-+]?\d+([.,]\d+)?", cell))
 
 
+def _truth(cell: str) -> bool | None:
+    words = {"true": True, "yes": True, "1": True, "false": False, "no": False, "0": False}
+    return words.get(re.sub(r"([.,]0+)?(e[-+]?0+)?$", "", cell.casefold()))
+
+
+def names_splits(header: str) -> bool:
+    "Whether a header says that its column holds splits."
+    return bool(_SPLIT.fullmatch(_key(header)) or _FLAG.fullmatch(_key(header)))
+
+
+def may_name_splits(header: str) -> bool:
+    "Whether a column of this header could hold splits, as `test` or `fold` could."
+    return bool(splits_in_name(header) or _MAYBE_SPLIT.fullmatch(_key(header)))
+
+
 def split_in(cell: str, header: str = "") -> str | None:
     "The split that a cell of a split column stands for."
-    word = _key(cell)
-    if flag := _FLAG.fullmatch(_key(header)):
-        truth = {"true": True, "yes": True, "1": True, "false": False, "no": False, "0": False}.get(word)
-        return None if truth is None else flag[1] if truth else "test" if flag[1] == "train" else "train"
-    return "val" if word in ("dev", "eval", "evaluation") else split_named(word)
+    flag = _FLAG.fullmatch(_key(header))
+    flagged = [flag[1]] if flag else list(splits_in_name(header))
+    if len(flagged) == 1 and (truth := _truth(cell)) is not None:
+        if truth:
+            return flagged[0]
+        return "test" if flagged[0] == "train" else "train"
+    return "val" if _key(cell) in ("dev", "eval", "evaluation") else split_named(_key(cell))
 
 # %% ../../../nbs/data/prepare/columns.ipynb #ab10ba57
 _NUMBER, _STEM, _FULL_NAME = 1, 2, 3
@@ -82,6 +102,7 @@ class Table:
         if self._lacks_index_header():
             self.header = Row(self.header.line, ("", *self.header.cells))
         self.columns = range(max((len(row.cells) for row in (self.header, *self.rows)), default=0))
+        self.one_hot: list[int] = []  # the columns of a one-hot table's classes
         self._sample = self.rows[:: max(1, len(self.rows) // 2000)]
 
     def _lacks_index_header(self) -> bool:
@@ -168,6 +189,34 @@ def _class_column(table: Table, among: Sequence[int]) -> int:  # raises UserErro
     return left[0]
 
 # %% ../../../nbs/data/prepare/columns.ipynb #8118e6da
+def _one_hot_columns(table: Table, among: Sequence[int]) -> list[int]:
+    if table.headed(_CLASS, among) or table.headed(_CLASS_SYNONYM, among):
+        return []
+    among = [k for k in among if table.header[k] and table.cells(k)]
+    flags = [k for k in among if fmean(_truth(cell) is not None for cell in table.cells(k)) > 0.8]
+    return flags if len(flags) > 1 and not all(may_name_splits(table.header[k]) for k in flags) else []
+
+
+def _decode_one_hot(table: Table, file: int, columns: Sequence[int]) -> int:  # the new column; raises UserError
+    width, rows = len(table.columns), []
+    for row in table.rows:
+        names = [table.header[k] for k in columns if _truth(row[k])]
+        if len(names) != 1 and table.files.has(row[file]):
+            cells = ", ".join(repr(row[k][:10]) for k in columns[:8])
+            raise table.error(f"has a column for each class, but line {row.line} marks {len(names)} classes ({cells})")
+        rows.append(Row(row.line, (*(row[k] for k in range(width)), *names[:1])))
+    table.rows, table.one_hot = rows, list(columns)
+    return width
+
+
+def _must_not_hold_splits(table: Table, unused: Sequence[int]) -> None:  # raises UserError
+    "Reject an unused column that may say which images are held out."
+    for k in unused:
+        cells = {row[k] for row in table.rows} - {""}
+        if cells and may_name_splits(table.header[k]) or any(split_in(cell) in ("val", "test") for cell in cells):
+            raise table.error(f"may have splits in column {table.name(k)}, to use or to leave out")
+
+# %% ../../../nbs/data/prepare/columns.ipynb #da60f14b
 def _chosen_columns(table: Table, names: Sequence[str]) -> list[int]:  # raises UserError
     "The columns that --columns names."
     found = []
@@ -197,4 +246,10 @@ def find_columns(
     file = _file_column(table)
     others = [k for k in table.columns if k != file]
     split = _split_column(table, others)
-    return file, _class_column(table, [k for k in others if k != split]), split
+    others = [k for k in others if k != split]
+    if one_hot := _one_hot_columns(table, others):
+        label = _decode_one_hot(table, file, one_hot)
+    else:
+        label = _class_column(table, others)
+    _must_not_hold_splits(table, [k for k in others if k != label and k not in one_hot])
+    return file, label, split

@@ -10,9 +10,11 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import NamedTuple
 
 from ...core import UserError
 from ..images import is_named_image
+from ..layouts import splits_in_name
 from .class_names import class_names
 from .columns import Table, find_columns, split_in
 from .file_names import FileIndex
@@ -43,8 +45,8 @@ def _must_be_ascii(table: Table, rows: Iterable[Row], columns: Sequence[int]) ->
             )
 
 
-def _split(table: Table, row: Row, column: int | None) -> str:  # empty: none is given; raises UserError
-    if column is None or not row[column]:
+def _split(table: Table, row: Row, column: int) -> str:  # empty: none is given; raises UserError
+    if not row[column]:
         return ""
     if split := split_in(row[column], table.header[column]):
         return split
@@ -64,13 +66,17 @@ def listed(names: Sequence[str], most: int = 5) -> str:
     return f"{', '.join(names[:most])}{', ...' * (len(names) > most)}"
 
 # %% ../../../nbs/data/prepare/labels.ipynb #7d7adde0
-def _reading(table: Table, encoding: str, file: int, label: int, split: int | None) -> list[str]:
+def _reading(table: Table, encoding: str, file: int, label: int, split: int | None, whole: str | None) -> list[str]:
     "How a table was read."
     header = f"header in line {table.header.line}" if table.header.cells else "no header"
     skipped = f", {counted(table.skipped, 'row')} above it skipped" * bool(table.skipped)
     roles = {"file names": file, "classes": label, "splits": split}
     used = [f"{role} in column {table.name(k)}" for role, k in roles.items() if k is not None]
-    ignored = [table.name(k) for k in table.columns if k not in roles.values() and table.cells(k)]
+    if table.one_hot:
+        used[1] = f"one-hot classes in the columns {listed([table.name(k) for k in table.one_hot])}"
+    if whole:
+        used.append(f"split {whole} by the file's name")
+    ignored = [table.name(k) for k in table.columns if k not in (*roles.values(), *table.one_hot) and table.cells(k)]
     return [
         f"{table.path.name}: {encoding}, {counted(len(table.rows), 'row')}, {header}{skipped}",
         ", ".join(used) + f"; ignored: {listed(ignored, 10)}" * bool(ignored),
@@ -98,16 +104,31 @@ class Labels:
     reading: list[str] = field(default_factory=list)  # encoding, header and columns
     named: set[str] = field(default_factory=set)  # all paths that have a row
 
+# %% ../../../nbs/data/prepare/labels.ipynb #ef74eace
+class _Entry(NamedTuple):
+    file: str  # the cell
+    paths: list[str]  # of the files that it names
+    label: str
+    split: str | None  # empty: its cell is empty; None: its table gives no splits
 
-def read_labels(
-    table: Path,  # a CSV file
-    paths: Sequence[str],  # of the folder's files, relative to it
-    encoding: str | None = None,  # None: detect it
-    columns: Sequence[str] = (),  # headers or numbers, from 1, of file names, classes and optionally splits
-    classes: Sequence[str] = (),  # the classes to keep, or ["all"]
-) -> Labels:  # raises UserError
-    "Read the classes of images from a CSV file."
-    files = FileIndex(paths)
+
+def _split_by_name(table: Path, is_alone: bool) -> str | None:  # raises UserError
+    "The split of a table without a split column."
+    splits = splits_in_name(table.stem)
+    if is_alone and splits in ({"val"}, {"test"}):
+        remedy = "pass the training images' table with another --labels, or rename this one to train on it"
+        raise UserError(f"{table} is named like a table of held-out images; {remedy}.")
+    if is_alone:
+        return None
+    if len(splits := splits or splits_in_name(table.parent.name)) != 1:
+        remedy = "with several --labels, name each table train, val or test, or give it a split column"
+        raise UserError(f"{table} does not say which split it lists; {remedy}.")
+    return splits.pop()
+
+
+def _entries(
+    table: Path, files: FileIndex, encoding: str | None, columns: Sequence[str], is_alone: bool
+) -> tuple[list[_Entry], list[str]]:  # and how it was read; raises UserError
     rows, encoding = read_rows(table, lambda cell: is_named_image(cell) or files.has(cell), encoding)
     content = Table(table, rows, files)
     try:
@@ -116,23 +137,41 @@ def read_labels(
         if encoding == UNKNOWN:
             _must_be_ascii(content, rows, content.columns)  # the likelier cause
         raise
-    used = [k for k in (file, label, split) if k is not None]
     if encoding == UNKNOWN:
-        _must_be_ascii(content, content.rows, used)
-    known = [row for row in content.rows if files.has(row[file])]
-    _must_be_aligned(content, known, label)
-    matched = {row: found for row in known if (found := files.find(row[file], _split(content, row, split) or "train"))}
-    counts = Counter(row[label] for row in matched if row[label])
-    names = class_names(counts, table, classes)
-    given: dict[str, set[tuple[str, str]]] = {}
-    for row, found in matched.items():
-        for path in found if row[label] in names else ():
-            given.setdefault(path, set()).add((names[row[label]], _split(content, row, split)))
-    single = {path: min(pairs) for path, pairs in given.items() if len(pairs) == 1}
-    kept = {path: pair for path, pair in single.items() if split is None or pair[1]}
+        _must_be_ascii(content, content.rows, [k for k in (file, label, split) if k is not None])
+    _must_be_aligned(content, [row for row in content.rows if files.has(row[file])], label)
+    whole = _split_by_name(table, is_alone) if split is None else None
+    entries = []
+    for row in content.rows:
+        is_known = files.has(row[file])
+        side = _split(content, row, split) if is_known and split is not None else whole
+        entries.append(_Entry(row[file], files.find(row[file], side or "train") if is_known else [], row[label], side))
+    return entries, _reading(content, encoding, file, label, split, whole)
+
+# %% ../../../nbs/data/prepare/labels.ipynb #bb15e31a
+def read_labels(
+    tables: Sequence[Path],  # CSV files: one, or one for each split
+    paths: Sequence[str],  # of the folder's files, relative to it
+    encoding: str | None = None,  # None: detect it
+    columns: Sequence[str] = (),  # headers or numbers, from 1, of file names, classes and optionally splits
+    classes: Sequence[str] = (),  # the classes to keep, or ["all"]
+) -> Labels:  # raises UserError
+    "Read the classes of images from CSV files."
+    files = FileIndex(paths)
+    read = [_entries(table, files, encoding, columns, len(tables) == 1) for table in tables]
+    entries = [entry for some, _ in read for entry in some]
+    counts = Counter(entry.label for entry in entries if entry.paths and entry.label)
+    names = class_names(counts, " or ".join(map(str, tables)), classes)
+    given: dict[str, set[tuple[str, str | None]]] = {}
+    for entry in entries:
+        if entry.label in names:
+            for path in entry.paths:
+                given.setdefault(path, set()).add((names[entry.label], entry.split))
+    single = {path: next(iter(pairs)) for path, pairs in given.items() if len(pairs) == 1}
+    kept = {path: pair for path, pair in single.items() if pair[1] != ""}
     excluded = {
-        ("row", "without a matching file"): [row[file] for row in content.rows if row not in matched],
-        ("row", "without a label"): [row[file] for row in matched if not row[label]],
+        ("row", "without a matching file"): [entry.file for entry in entries if not entry.paths],
+        ("row", "without a label"): [entry.file for entry in entries if entry.paths and not entry.label],
         ("image", "with conflicting rows"): [path for path in given if path not in single],
         ("image", "without a split"): [path for path in single if path not in kept],
     }
@@ -145,6 +184,6 @@ def read_labels(
         {path: name for path, (name, _) in kept.items()},
         _class_notes(counts, names) + notes,
         {path: side for path, (_, side) in kept.items() if side},
-        _reading(content, encoding, file, label, split),
-        {path for found in matched.values() for path in found},
+        [line for _, lines in read for line in lines],
+        {path for entry in entries for path in entry.paths},
     )

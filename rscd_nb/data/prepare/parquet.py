@@ -8,83 +8,174 @@ __all__ = ['write_folders']
 # %% ../../../nbs/data/prepare/parquet.ipynb #19622ef8
 import json
 import os
+import re
 import tempfile
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from shlex import quote
 
 import pyarrow as pa
 import pyarrow.parquet as pq
 
 from ...core import UserError
-from ..dataset import NAMES, SPLITS
 from ..images import LFS_POINTER, inspect, kind_of
-from ..layouts import parquet_files
+from ..layouts import parquet_files, splits_in_name
+from .columns import may_name_splits, names_splits, split_in
+from .labels import counted, listed
 
 # %% ../../../nbs/data/prepare/parquet.ipynb #7227988d
-def _split_of(path: Path, root: Path) -> str:
-    "The split that names say, such as train-00000-of-00003.parquet."
-    words = set(path.relative_to(root).with_suffix("").as_posix().lower().replace("-", "/").split("/"))
-    return next((split for split in SPLITS if words & set(NAMES[split])), "train")
+def _without_shard(path: Path) -> Path:
+    return path.parent / re.sub(r"(^|[-_.])\d{3,}.*|[-_.]?\d+$", "", path.stem)
 
 
-def _columns(schema: pa.Schema, path: Path) -> tuple[str, str, list[str] | None]:  # raises UserError
-    "The columns with photographs and with classes, and what numbers of classes mean."
-    pictures = [
-        field.name
-        for field in schema
-        if pa.types.is_struct(field.type) and field.type.get_field_index("bytes") >= 0 or pa.types.is_binary(field.type)
-    ]
-    about = json.loads((schema.metadata or {}).get(b"huggingface", b"{}"))
-    features = about.get("info", {}).get("features", {})
-    named = [name for name, feature in features.items() if "names" in feature]
-    classes = [name for name in (*named, "label", "labels", "class", "category") if name in schema.names]
-    if not pictures or not classes:
-        missing = "classes, such as label" if pictures else "images, such as image"
-        raise UserError(f"{path} has no column with {missing}; it has {', '.join(schema.names)}.")
-    return pictures[0], classes[0], features.get(classes[0], {}).get("names")
+def _splits_of(root: Path) -> dict[Path, str]:  # by path in `root`; raises UserError
+    paths = [path.relative_to(root) for path in parquet_files(root)]
+    groups = {_without_shard(path): path for path in paths}
+    splits: dict[str, Path] = {}
+    for group, path in groups.items():
+        named = splits_in_name(group.name) or splits_in_name(str(group))
+        if len(named) > 1 or not named and len(groups) > 1:
+            raise UserError(f"{root / path} does not name one split; name it train, val or test, or move it away.")
+        if (other := splits.setdefault(min(named, default="train"), group)) != group:
+            raise _different_sets(root, groups[other], path)
+    homes = {tuple(part for part in path.parent.parts if not splits_in_name(part)): path for path in paths}
+    if len(homes) > 1:
+        raise _different_sets(root, *list(homes.values())[:2])
+    split_of = {group: split for split, group in splits.items()}
+    return {path: split_of[_without_shard(path)] for path in paths}
 
 
-def _photographs(path: Path) -> Iterator[tuple[str, str, bytes]]:  # class, file's name, content; raises UserError
-    "What a parquet file holds."
+def _different_sets(root: Path, one: Path, other: Path) -> UserError:
+    remedy = "move away the one that you do not need."
+    if one.parts[0] != other.parts[0] and len(one.parts) > 1 and not splits_in_name(one.parts[0]):
+        remedy = f"convert one, as with: rscd data convert {quote(str(root / one.parts[0]))} {quote(f'{root}-sorted')}"
+    return UserError(f"{root} has {one} and {other}, which are different configurations or splits; {remedy}")
+
+# %% ../../../nbs/data/prepare/parquet.ipynb #6d1d73c2
+@dataclass(frozen=True)
+class _Columns:
+    image: str
+    label: str
+    split: str | None
+    classes: tuple[str, ...]  # what the numbers in `label` stand for; empty if they have no names
+
+    @property
+    def used(self) -> list[str]:
+        return [self.image, self.label] + ([self.split] if self.split else [])
+
+
+def _choose(path: Path, candidates: list[str], usual: tuple[str, ...], role: str) -> str:  # raises UserError
+    if preferred := [name for known in usual for name in candidates if name.lower() == known]:
+        return preferred[0]
+    if len(candidates) > 1:
+        remedy = f"rename the one to use to {usual[0]}, as with Dataset.rename_column"
+        raise UserError(f"{path} may have the {role} in any of the columns {listed(candidates)}; {remedy}.")
+    if not candidates:
+        raise UserError(
+            f"{path} has no column with {role}, such as {usual[0]}; it has {listed(pq.read_schema(path).names, 20)}."
+        )
+    return candidates[0]
+
+
+def _holds_images(kind: pa.DataType) -> bool:
+    if pa.types.is_struct(kind):
+        return kind.get_field_index("bytes") >= 0
+    return pa.types.is_binary(kind) or pa.types.is_large_binary(kind)
+
+
+def _columns(path: Path) -> _Columns:  # raises UserError
     if inspect(str(path)).problem == LFS_POINTER:
         raise UserError(f"{path} {LFS_POINTER}.")
+    schema, usual = pq.read_schema(path), ("label", "labels", "fine_label")
+    features = json.loads((schema.metadata or {}).get(b"huggingface", b"{}")).get("info", {}).get("features", {})
+    image = _choose(path, [field.name for field in schema if _holds_images(field.type)], ("image", "img"), "images")
+    splits = [name for name in schema.names if names_splits(name)]
+    named = [name for name in schema.names if name not in splits and "names" in features.get(name, {})]
+    known = [name for name in schema.names if name.lower() in (*usual, "class", "category")]
+    label = _choose(path, list(dict.fromkeys(named + known)), usual, "classes")
+    if pa.types.is_nested(kind := schema.field(label).type) or pa.types.is_floating(kind):
+        raise UserError(
+            f"{path} has a {kind} for each image in the column {label}; a classifier needs one class per image."
+        )
+    if unused := [name for name in schema.names if name not in (label, *splits[:1]) and may_name_splits(name)]:
+        raise UserError(f"{path} may have splits in the column {unused[0]}; remove it, or write a file for each split.")
+    return _Columns(image, label, splits[0] if splits else None, tuple(features.get(label, {}).get("names", ())))
+
+# %% ../../../nbs/data/prepare/parquet.ipynb #3311717e
+def _class_of(value: object, columns: _Columns, path: Path) -> str:  # empty: none, as in test sets; raises UserError
+    if value is None or isinstance(value, int) and value < 0:
+        return ""
+    if not (columns.classes and isinstance(value, int)):
+        return str(value).strip()
+    if value >= len(columns.classes):
+        raise UserError(f"{path} has the label {value}, but names {len(columns.classes)} classes; write it again.")
+    return columns.classes[value]
+
+
+def _split_of_row(value: object, column: str, given: str, path: Path) -> str:  # raises UserError
+    split = split_in(str(value), column)
+    if split is None or given not in ("train", split):
+        remedy = "correct or remove that column"
+        raise UserError(f"{path} is a file of the split {given}, but has {value!r} in the column {column}; {remedy}.")
+    return split
+
+
+def _photographs(path: Path, columns: _Columns, given: str) -> Iterator[tuple[str, str, str, bytes]]:
+    "The split, class, file name and content of each row."
     with pq.ParquetFile(path) as file:
-        picture, label, names = _columns(file.schema_arrow, path)
-        rows = 0
-        for batch in file.iter_batches(64, columns=[picture, label]):
-            for row in batch.to_pylist():
-                rows += 1
-                image: Any = row[picture] if isinstance(row[picture], dict) else {"bytes": row[picture]}
-                if image["bytes"] is None or row[label] is None:
-                    continue  # a link to somewhere, or without a class, as in test sets
-                name = str(names[row[label]] if names and isinstance(row[label], int) else row[label])
-                if isinstance(row[label], int) and row[label] < 0:
-                    continue
-                stem = Path(image.get("path") or "").stem or "photograph"
-                ending = {"PNG": ".png", "WebP": ".webp"}.get(kind_of(image["bytes"][:16]) or "", ".jpg")
-                yield name.replace("/", "_").lstrip(".") or "_", f"{path.stem}-{rows:07}-{stem}{ending}", image["bytes"]
+        rows = (row for batch in file.iter_batches(64, columns=columns.used) for row in batch.to_pylist())
+        for number, row in enumerate(rows, 1):
+            image = row[columns.image] if isinstance(row[columns.image], dict) else {"bytes": row[columns.image]}
+            content, stem = image["bytes"] or b"", Path(image.get("path") or "").stem[:100] or "photograph"
+            split = _split_of_row(row[columns.split], columns.split, given, path) if columns.split else given
+            shard = path.stem if split == given else f"{given}-{path.stem}"
+            ending = {"PNG": ".png", "WebP": ".webp"}.get(kind_of(content[:16]) or "", ".jpg")
+            yield split, _class_of(row[columns.label], columns, path), f"{shard}-{number:07}-{stem}{ending}", content
 
+# %% ../../../nbs/data/prepare/parquet.ipynb #7bd77426
+def _extract(root: Path, folder: Path, tell: Callable[[str], object]) -> Counter[str]:  # raises UserError
+    "Write the images, and count those of each split."
+    splits = {root / path: split for path, split in _splits_of(root).items()}
+    columns = {path: _columns(path) for path in splits}
+    first = next(iter(splits))
+    if other := next((path for path in splits if columns[path] != columns[first]), None):
+        raise UserError(
+            f"{first} and {other} have different columns or classes; move away the one that you do not need."
+        )
+    ignored = [name for name in pq.read_schema(first).names if name not in columns[first].used]
+    tell(f"columns: {', '.join(columns[first].used)}; ignored: {listed(ignored, 10) or 'none'}")
+    counts, excluded, classes = Counter(), Counter(), {}
+    for path, given in splits.items():
+        for split, name, file, content in _photographs(path, columns[path], given):
+            if not (name and content):
+                excluded[split, "a label" if content else "an embedded image"] += 1
+                continue
+            place = folder / split / (name.replace("/", "_").lstrip(".") or "_")
+            if classes.setdefault(place.name, name) != name:
+                raise UserError(
+                    f"{path} has the classes {name!r} and {classes[place.name]!r}, which share a folder; rename one."
+                )
+            place.mkdir(parents=True, exist_ok=True)
+            with open(place / file, "xb") as written:
+                written.write(content)
+            counts[split] += 1
+    for (split, what), count in excluded.items():
+        tell(f"excluded: {counted(count, 'row')} of the split {split} without {what}")
+    return counts
 
+# %% ../../../nbs/data/prepare/parquet.ipynb #997da2ea
 def write_folders(
     root: Path,  # a folder with parquet files
     out: Path,  # folder to make: {train,val,test}/<class>/
+    tell: Callable[[str], object] = print,  # gets lines on the columns, and on excluded rows
 ) -> dict[str, int]:  # photographs in each split; raises UserError
     "Write the photographs of parquet files into folders of their classes. The new folder appears when it is complete."
-    counts = Counter()
     try:
         out.parent.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(prefix=f".{out.name}.", suffix=".tmp", dir=out.parent) as temporary:
-            folder = Path(temporary) / out.name
-            for path in parquet_files(root):
-                split = _split_of(path, root)
-                for name, file, content in _photographs(path):
-                    place = folder / split / name
-                    place.mkdir(parents=True, exist_ok=True)
-                    (place / file).write_bytes(content)
-                    counts[split] += 1
-            if not counts:
+            if not (counts := _extract(root, folder := Path(temporary) / out.name, tell)):
                 raise UserError(f"the parquet files in {root} contain no labeled image.")
             os.replace(folder, out)
     except pa.ArrowException as e:

@@ -13,12 +13,13 @@ import tempfile
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from importlib import import_module
 from pathlib import Path
 from shlex import quote
 
+import pyarrow as pa
 from tqdm import tqdm
 
 from ...core import UserError, check_folder, writing
@@ -27,13 +28,13 @@ from ..dataset import for_all_files, once_per_node, opener_in, photographs_among
 from ..duplicates import stem_of
 from ..exif import read_taken
 from ..images import CONVERTIBLE, Look, inspect, is_named_image
+from ..layouts import splits_in_name
+from ..masks import refuse_masks
 from ..near_duplicates import duplicate_groups
 from rscd_nb.data.prepare.class_folders import (
-    changes_since_split,
     class_folders,
     files_below,
     holds_images,
-    note_source,
     split_folders_in,
     subfolders,
     top_folder,
@@ -41,6 +42,7 @@ from rscd_nb.data.prepare.class_folders import (
 from .file_names import split_named, split_of
 from .labels import Labels, counted, listed, read_labels
 from .sequences import choose_validation
+from .stale_splits import changes_since_split, forget_source, note_source, note_tables
 
 # %% ../../../nbs/data/prepare/split.ipynb #0b832e16
 def _from_folders(home: Path, wanted: Sequence[str], splits: Sequence[str]) -> Labels:  # raises UserError
@@ -54,6 +56,7 @@ def _from_folders(home: Path, wanted: Sequence[str], splits: Sequence[str]) -> L
     notes = [f"excluded: {counted(n, 'image')} in {home / name}, not a class folder" for name, n in others.items()]
     notes += [f"excluded: {home / name}, an existing split" for name in splits]
     labels = {path: top_folder(path) for path in paths if top_folder(path) in classes}
+    refuse_masks(home, pa.array([ascii(path)[1:-1] for path in images if path in labels], pa.string()), depth=1)
     return Labels(labels, notes, reading=[f"classes: the subfolders of {home}"])
 
 
@@ -67,14 +70,15 @@ def _without_earlier_split(home: Path, paths: list[str]) -> list[str]:
 
 
 def _from_table(
-    home: Path, table: Path, encoding: str | None, columns: Sequence[str], wanted: Sequence[str]
+    home: Path, tables: Sequence[Path], encoding: str | None, columns: Sequence[str], wanted: Sequence[str]
 ) -> Labels:  # raises UserError
     "Label files by a labels file."
     paths = _without_earlier_split(home, files_below(home))
-    labels = read_labels(table, paths, encoding, columns, wanted)
+    labels = read_labels(tables, paths, encoding, columns, wanted)
     named, notes = set(map(stem_of, labels.named)), list(labels.notes)
     if others := list({stem_of(p): p for p in paths if is_named_image(p) and stem_of(p) not in named}.values()):
-        notes.append(f"excluded: {counted(len(others), 'image')} not listed in {table.name}, such as {others[0]!r}")
+        where = " or ".join(dict.fromkeys(table.name for table in tables))
+        notes.append(f"excluded: {counted(len(others), 'image')} not listed in {where}, such as {others[0]!r}")
     by_folder = {path: split for path in labels.classes if (split := split_of(path))}
     if labels.splits or set(by_folder.values()) <= {"train"}:
         return Labels(labels.classes, notes, labels.splits, labels.reading)
@@ -104,6 +108,16 @@ def _must_be_read(home: Path, looks: dict[str, Look]) -> None:  # raises UserErr
     if looks and all(look.problem for look in looks.values()):
         path, look = next(iter(looks.items()))
         raise UserError(f"{home} has no usable image: {path} {look.problem}.")
+
+
+def _must_not_be_held_out(home: Path, classes: dict[str, str]) -> None:  # raises UserError
+    "Refuse images without a split that lie in a folder named like validation or test data."
+    for folder, name in dict.fromkeys((os.path.dirname(path), name) for path, name in classes.items()):
+        if any(part != name and splits_in_name(part) in ({"val"}, {"test"}) for part in folder.split("/")):
+            raise UserError(
+                f"{home / folder} is named like a folder of held-out images; move it away, rename it to train on it, "
+                "or pass a labels file with a split column."
+            )
 
 
 def _must_have_two_classes(home: Path, table: Path | None, classes: Sequence[str], notes: Sequence[str]) -> None:
@@ -153,6 +167,7 @@ def _plan(home: Path, labels: Labels, share: float, seed: int, table: Path | Non
     classes = {path: labels.classes[path] for path, look in looks.items() if not look.problem}
     splits = {path: labels.splits.get(path, "train") for path in classes}
     pool = [path for path in classes if splits[path] == "train"]
+    _must_not_be_held_out(home, {path: classes[path] for path in pool if path not in labels.splits})
     _must_have_two_classes(home, table, sorted({classes[path] for path in pool}), notes)
     if "val" in splits.values():
         notes.append("the validation images are given; --val and --seed do not apply")
@@ -188,15 +203,15 @@ def plan_split(
     home: str | Path,  # a folder for each class, with photographs at any depth
     share: float = 0.1,  # to validate, of each class
     seed: int = 0,  # another seed, another choice
-    table: Path | None = None,  # a CSV file that names the classes, in place of folders
+    tables: Sequence[Path] = (),  # CSV files that name the classes, in place of folders
     encoding: str | None = None,  # of the table; None: detect it
     columns: Sequence[str] = (),  # of the table: file names, classes and optionally splits; empty: detect them
     classes: Sequence[str] = (),  # the folders or labels that are classes, or ["all"]; empty: detect them
 ) -> Plan:  # raises UserError
     "Decide which photographs of a folder validate; nothing is written."
     home = Path(home)
-    if table:
-        return _plan(home, _from_table(home, table, encoding, columns, classes), share, seed, table)
+    if tables:
+        return _plan(home, _from_table(home, tables, encoding, columns, classes), share, seed, tables[0])
     if encoding or columns:
         raise UserError("--encoding and --columns describe a labels file; pass one with --labels, or omit them.")
     splits = [] if _is_training_folder(home) else split_folders_in(home, classes)
@@ -292,7 +307,7 @@ def split_photographs(
     move: bool = False,  # remove photographs from where they were
     dry_run: bool = False,  # say what would be done
     tell: Callable[[str], object] = print,  # gets each line
-    table: Path | None = None,  # a CSV file that names the photographs' classes, in place of folders
+    tables: Sequence[Path] = (),  # CSV files that name the photographs' classes, in place of folders
     encoding: str | None = None,  # of the table; None: detect it
     columns: Sequence[str] = (),  # of the table: file names, classes and optionally splits; empty: detect them
     classes: Sequence[str] = (),  # the folders or labels that are classes, or ["all"]; empty: detect them
@@ -302,21 +317,21 @@ def split_photographs(
     if not folder.is_dir():
         raise UserError(f"there is no folder {folder}; name the one that has a subfolder for each class.")
     out = folder if out is None or out.resolve() == folder.resolve() else out
-    names = subfolders(folder) if table else [] if _is_training_folder(folder) else split_folders_in(folder, classes)
+    names = subfolders(folder) if tables else [] if _is_training_folder(folder) else split_folders_in(folder, classes)
     there = splits_among(names, folder)
-    if "val" in there and (out == folder or not (table or _holds_originals(folder))):
-        return _finish(folder, there, move and not dry_run, tell, table is not None)
-    home = folder if table or "val" in there else folder / there.get("train", "")
+    if "val" in there and (out == folder or not (tables or _holds_originals(folder))):
+        return _finish(folder, there, move and not dry_run, tell, bool(tables))
+    home = folder if tables or "val" in there else folder / there.get("train", "")
     in_train = home != folder and out == folder
     if in_train and not (move or dry_run):
         raise UserError(
             f"all images are in {home}, and validation images must leave it; "
             f"move some to {folder / 'val'} with: rscd data split {quote(str(folder))} --move"
         )
-    plan = plan_split(home, share, seed, table, encoding, columns, classes)
+    plan = plan_split(home, share, seed, tables, encoding, columns, classes)
     files = {"val": plan.val | plan.beside} if in_train else {"val": plan.val, "train": plan.train, "test": plan.test}
     files = {split: paths for split, paths in files.items() if paths}
-    _must_be_free(out, files, set(map(top_folder, plan.train)) if home == out and not table else set())
+    _must_be_free(out, files, set(map(top_folder, plan.train)) if home == out and not tables else set())
     others = [name for name in subfolders(folder) if home != folder and folder / name != home]
     for line in _summary(plan) + [f"not read: {listed(others)} in {folder}"] * bool(others):
         tell(line)
@@ -325,8 +340,17 @@ def split_photographs(
         return
     linked = _write(files, check_folder(out))
     if move:
-        _remove_originals(home, [out / split for split in files], table is not None)
-    elif not table:
+        _remove_originals(home, [out / split for split in files], bool(tables))
+    if tables:
+        options = {
+            "--val": share,
+            "--seed": seed,
+            "--encoding": encoding,
+            "--columns": ",".join(columns),
+            "--classes": ",".join(classes),
+        }
+        note_tables(out, out if move else home, tables, [f"{name}={value}" for name, value in options.items() if value])
+    elif not move:
         note_source(out, home, set(map(top_folder, plan.train)))
     how = "the images" if move else "hard links" if linked else "copies"
     tell(f"{how} are in {', '.join(str(out / split) for split in files)}")
@@ -353,8 +377,12 @@ def _finish(
 ) -> None:  # raises UserError
     "End what a call with `move` began, where there is a `val/`; report what has changed since the split."
     changes = changes_since_split(folder)
+    if move:  # an earlier call has removed some originals
+        changes = replace(changes, removed=[])
     if changes.is_stale or changes.outside and not (move or by_table):
         raise UserError(changes.describe(folder))
+    if move and not by_table and not changes.source:
+        forget_source(folder)
     splits = [folder / there[split] for split in ("val", "train", "test") if split in there]
     count = _remove_originals(folder, splits, by_table) if move else 0
     if move and "train" in there and not by_table:

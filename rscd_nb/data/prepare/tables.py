@@ -71,7 +71,8 @@ def _delimiter(lines: Sequence[str], is_file: Callable[[str], bool]) -> str:  # 
         width, count = Counter(map(len, rows)).most_common(1)[0] if rows else (0, 0)
         return sum(any(map(is_file, cells)) for cells in rows), count, width
 
-    return max(",;\t|", key=fit)
+    best = max(",;\t|", key=fit)
+    return " " if fit(" ")[0] and not fit(best)[0] else best
 
 # %% ../../../nbs/data/prepare/tables.ipynb #bb1d9e7e
 def read_rows(
