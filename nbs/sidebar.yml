@@ -37,6 +37,7 @@ website:
           - base/dependencies.ipynb
           - base/site_page.ipynb
           - base/randomness.ipynb
+          - base/method_types.ipynb
           - base/methods.ipynb
           - base/signals.ipynb
           - base/migrations.ipynb

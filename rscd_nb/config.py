@@ -26,6 +26,7 @@ from pydantic import BaseModel, ConfigDict, Field, PrivateAttr, ValidationError,
 import rscd_nb.custom.chapters  # from here on, it notes which version of each chapter is imported
 from .core import UserError, as_file, expand, is_own, nearest, write_atomic
 from .base.files import locate, project_folder
+from .base.method_types import DiLoCoMethod, GossipMethod, Method, PowerSGDMethod, StreamMethod, method_of
 from .base.methods import BASELINE_DEFAULTS, METHODS, OTHER_NAMES, PUBLISHED_OUTER_STEP, suited_outer_step
 from .base.storage import retry
 
@@ -287,9 +288,14 @@ class TrainConfig(_Half):
         return values
 
     @property
+    def method(self) -> Method:
+        "The method that the keys select."
+        return method_of(vars(self))
+
+    @property
     def streams(self) -> bool:
         "Whether one fragment of the model is sent in every step."
-        return self.sync_every == "auto" or (self.strategy == "gossip" and (self.overlap > 0 or self.wire == "sparse"))
+        return self.method.streams
 
     @property
     def _may_take_plain_mean(self) -> bool:
@@ -302,11 +308,11 @@ class TrainConfig(_Half):
         "The defaults that depend on other keys."
         defaults = _FORMER_DEFAULTS | {key: TrainConfig.model_fields[key].default for key in ("sync_every", "topology")}
         defaults |= BASELINE_DEFAULTS.get(self.strategy, {})
-        if (self.strategy, self.wire) == ("allreduce", "lowrank"):
+        if isinstance(self.method, PowerSGDMethod):
             defaults["wire_rank"] = METHODS["powersgd"].settings["wire_rank"]
-        if self.strategy == "diloco" and not self.streams:
+        if isinstance(self.method, DiLoCoMethod):
             defaults |= dict.fromkeys(_OUTER_STEP)  # the engine chooses
-        if self.strategy == "gossip" and self.topology not in _GENERAL_GRAPHS and not is_own(self.topology):
+        if isinstance(self.method, (GossipMethod, StreamMethod)) and self.topology not in _GENERAL_GRAPHS and not is_own(self.topology):
             has_outer_step = self.streams and self.sync_every != "auto" and not self._may_take_plain_mean
             uses_norm = self.optimizer in ("adam", "adamw") or (self.optimizer == "sgd" and self.clip_norm is not None)
             defaults["correct_noise"] = uses_norm and self.second_moment == "local" and not has_outer_step

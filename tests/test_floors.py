@@ -22,7 +22,8 @@ INTERFACES, *PACKAGES = CONTRACTS[0]["layers"]
 LAYERED = {*INTERFACES.split(" : "), *PACKAGES}  # the rest is the lowest layer: core, config, base and custom
 LIBRARY = {"distributed", "launcher", "scripts"}
 # What the library may import of the lowest layer:
-BASE = {"core", "base.storage", "base.locks", "base.randomness", "base.signals", "base.torch_patches", "base.methods"}
+BASE = {"core", "base.storage", "base.locks", "base.randomness", "base.signals", "base.torch_patches"}
+BASE |= {"base.methods", "base.method_types"}
 BASE |= {"base.migrations"}
 MAX_MODULES = 40  # of a folder
 

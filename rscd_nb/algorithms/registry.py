@@ -23,6 +23,7 @@ from .gossip import Gossip
 from .rule_strategy import RuleParallel
 from .strategy import Parallel
 from .update_rule import UpdateRule
+from ..base.method_types import GossipMethod
 from ..config import TrainConfig
 from ..core import UserError, find, is_own
 from ..custom.parts import bind_params, check_params, with_params
@@ -74,6 +75,22 @@ def strategy_of(cfg: TrainConfig) -> type[Parallel]:
 def check_train_params(cfg: TrainConfig) -> None:
     "Raise `UserError` for a value of `train.params` that neither a custom part nor a built-in rule takes."
     check_params(cfg, _RULES.get(cfg.strategy))
+
+
+def check_unused_keys(cfg: TrainConfig) -> None:
+    "Raise `UserError` for a key that was set and has no effect. Keys that a strategy's `check` refuses are not listed."
+    defaults, method = cfg.method_defaults, cfg.method
+    is_written_in_full = "fragments" in cfg.model_fields_set  # as a run folder has it, with the defaults
+    for key in ("topology", "wire_rank", "outer_lr", "outer_momentum"):
+        value = getattr(cfg, key)
+        is_given = key.startswith("outer") and key in cfg.model_fields_set and not is_written_in_full
+        if key in method.unused and (is_given or value != defaults[key]):
+            remedy = "leave it out"
+            if key.startswith("outer") and isinstance(method, GossipMethod):
+                remedy += ", or set train.overlap to select streaming gossip"
+            elif key == "wire_rank":
+                remedy += ", or set train.wire=lowrank"
+            raise UserError(f"train.{key} {value} has no effect on {method.name}; {remedy}.")
 
 
 def strategy_for(cfg: TrainConfig, world_size: int, workers_per_node: int) -> type[Parallel]:

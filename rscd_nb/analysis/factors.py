@@ -10,6 +10,7 @@ import math
 import re
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from itertools import product
 from statistics import multimode
 from typing import Any
@@ -17,9 +18,10 @@ from typing import Any
 from .number_format import counted
 from .runs import Run, grouped, method_name, repetitions, seeds_of, table_names
 from .statistics import best_learning_rate, rates_run_with
-from ..base.methods import BASELINES, in_words, keeps_loss_weights, plot_order
+from ..base.method_types import AllReduceMethod, CustomMethod, DDPMethod, RuleMethod, method_of
+from ..base.methods import in_words, keeps_loss_weights, plot_order
 from ..config import OWN, TrainConfig, last_name
-from ..core import is_own, parse_network, rate_name
+from ..core import parse_network, rate_name
 
 # %% ../../nbs/analysis/factors.ipynb #f3d2a885
 CONDITION = ("dataset", "model", "weights", "width", "depth", "crop", "workers", "batch_size", "length", "split")
@@ -371,13 +373,19 @@ def same_hardware(row: Row, other: Row) -> bool:
 
 def is_plain_allreduce(row: Row) -> bool:
     "Whether a row averages uncompressed gradients in every step, as DDP does."
-    return values_of(row.factors, ("strategy", "wire", "sync_every", "between")) == ("allreduce", "fp32", 1, "workers")
+    return method_of(row.factors) == AllReduceMethod()
 
 
 def _kind(row: Row) -> tuple:
     "A sort key of methods that begins with plain All-Reduce, and ends with custom strategies."
-    strategy = row.factors["strategy"]
-    return not is_plain_allreduce(row), strategy != "allreduce", is_own(strategy), strategy in BASELINES, strategy
+    is_a = partial(isinstance, method_of(row.factors))
+    return (
+        not is_plain_allreduce(row),
+        not is_a(DDPMethod),
+        is_a(CustomMethod),
+        is_a(RuleMethod),
+        row.factors["strategy"],
+    )
 
 
 def baselines(rows: Iterable[Row]) -> dict[Row, Row]:

@@ -33,6 +33,7 @@ from rscd_nb.analysis.training_time import (
     target_of,
     typical,
 )
+from ..base.method_types import DDPMethod, method_of
 from ..base.methods import SOONER, is_worth_own_models
 from ..clock.cluster import Machines
 from ..clock.pattern import Exchange, Pattern, Step, blocking
@@ -167,7 +168,7 @@ def _assumptions(rows: list[Row], arms: list[Arm], clocks: dict[str, Clock]) -> 
         said.append(f"Step times are predicted for {which}, without the time to compress and mix.")
     if any(len(search) > 1 for search in rate_searches(rows)):
         said.append("Each method uses the learning rate with its highest final accuracy.")
-    if not any(arm.rule["strategy"] == "allreduce" and arm.rule["wire"] != "fp32" for arm in arms):
+    if not any(isinstance(method_of(arm.rule), DDPMethod) and arm.rule["wire"] != "fp32" for arm in arms):
         said.append("No run compresses gradients: train PowerSGD with --set train.wire=lowrank to compare.")
     if any(arm.changed for arm in arms):
         said.append("Hierarchical All-Reduce uses the accuracy of the All-Reduce runs; its MB are per machine.")
@@ -209,7 +210,7 @@ def _memory(train: str, workers: int, classes: int) -> float:  # bytes
     model = make_model(cfg, classes)
     shared = 2 * sum(4 * p.numel() for p in model.parameters() if p.requires_grad)
     needed = memory_needed(model, cfg)
-    is_one_model = cfg.strategy == "allreduce" and cfg.sync_every == 1
+    is_one_model = cfg.method.keeps_one_model
     return needed if is_one_model else (needed - shared) / workers + shared / 2
 
 

@@ -14,8 +14,8 @@ from matplotlib.colors import TABLEAU_COLORS, to_hex, to_rgb
 
 from .factors import Row
 from .runs import grouped
-from ..base.methods import OWN_COLOURS, colour_of_label, in_words
-from ..core import is_own
+from ..base.method_types import method_of
+from ..base.methods import LOOKS, OWN_COLOURS, colour_of_label
 
 # %% ../../nbs/analysis/row_styles.ipynb #aecaf605
 PALETTE = (*OWN_COLOURS, *map(to_hex, TABLEAU_COLORS.values()))
@@ -25,7 +25,7 @@ Styles = dict[str, dict]  # arguments of `plot`, by the series of a row
 
 
 def _usual_colour(row: Row) -> str:
-    return "" if is_own(row.factors["strategy"]) else colour_of_label(in_words(row.factors))
+    return look.colours[0] if (look := LOOKS.get(method_of(row.factors).family)) else ""
 
 
 def _farthest(taken: Sequence[str]) -> str:

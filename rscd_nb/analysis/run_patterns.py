@@ -13,6 +13,7 @@ from functools import lru_cache
 from typing import Any
 
 from rscd_nb.analysis.runs import Run
+from rscd_nb.base.method_types import PowerSGDMethod
 from rscd_nb.clock.pattern import Pattern
 from rscd_nb.clock.plans import Job, Shapes, counted_bits, is_built_in, plan, with_final_mean
 from rscd_nb.clock.recorder import recorded
@@ -41,7 +42,7 @@ def _shapes_of(record: dict, cfg: TrainConfig) -> Shapes:  # raises UserError
     )
     if shapes := _built_shapes(of_model, len(record["data"]["classes"]), record["parameters"]):
         return shapes
-    if cfg.sync_bn or (cfg.strategy, cfg.wire) == ("allreduce", "lowrank"):
+    if cfg.sync_bn or isinstance(cfg.method, PowerSGDMethod):
         raise UserError(f"its messages depend on the layers of {cfg.model}, which cannot be built; restore that file.")
     return Shapes(((2, math.ceil(record["parameters"] / _LAYERS / 2)),) * _LAYERS)
 

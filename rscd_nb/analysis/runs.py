@@ -20,7 +20,8 @@ import numpy as np
 from loguru import logger
 
 from .number_format import counted
-from ..base.methods import LABELS, display_names, in_words, label_of
+from ..base.method_types import method_of
+from ..base.methods import LABELS, in_words, label_of
 from ..base.migrations import NewerFormatError
 from ..base.records import PackedRun, read_packed
 from ..base.run_files import ignoring_damage, read_bench_record, read_record
@@ -390,11 +391,7 @@ STREAM, MACHINES, WORKERS = "streaming gossip", "gossip between machines", "goss
 
 def method_name(rule: dict) -> str:
     "The method that training settings, such as `Run.rule`, select."
-    if rule["strategy"] != "gossip":
-        return label_of(in_words(rule)).partition(", ")[0]
-    if rule["sync_every"] == "auto" or rule["overlap"] > 0 or rule["wire"] == "sparse":
-        return STREAM
-    return MACHINES if rule["between"] == "machines" else WORKERS
+    return method_of(rule).name
 
 # %% ../../nbs/analysis/runs.ipynb #2dc5e837
 def table_names(
@@ -405,9 +402,13 @@ def table_names(
     methods, names = {key: method_name(rule) for key, rule in rules.items()}, {}
     for method in {*methods.values()}:
         name = LABELS["gossip"] if method == WORKERS and MACHINES not in methods.values() else method
-        for key, label in display_names(key for key in rules if methods[key] == method).items():
-            _, *settings = (label_of(key) if all_settings else label).split(", ")
-            names[key] = ", ".join([name, *(one for one in settings if not name.endswith(f" {one}"))])
+        variants = {key: label_of(key).split(", ")[1:] for key in rules if methods[key] == method}
+        shared = set.intersection(*map(set, variants.values()))
+        if all_settings or method == LABELS["ddp"]:  # the baseline's plain name means the uncompressed method
+            shared = set()
+        for key, settings in variants.items():
+            shown = [one for one in settings if one not in shared and not name.endswith(f" {one}")]
+            names[key] = ", ".join([name, *shown])
     return {key: names[key] for key in rules}
 
 # %% ../../nbs/analysis/runs.ipynb #5b37b593

@@ -18,7 +18,8 @@ from .factors import Row, comparisons, is_plain_allreduce, rows_of
 from .run_patterns import pattern_of
 from .runs import Run, table_names
 from .statistics import time_to_target
-from ..base.methods import keeps_one_model, label_of, strategy_key
+from ..base.method_types import LocalSGDMethod, PowerSGDMethod, method_of
+from ..base.methods import label_of, strategy_key
 from ..benchmarks.clusters import kind_of
 from ..clock.cluster import Machines
 from ..clock.pattern import Pattern
@@ -49,7 +50,7 @@ class Arm:
     @property
     def has_one_model(self) -> bool:
         "Whether all workers have the same weights."
-        return keeps_one_model(self.rule)
+        return method_of(self.rule).keeps_one_model
 
     @property
     def top1(self) -> list[float]:  # percent
@@ -184,7 +185,7 @@ def clock_of(
 ) -> Clock:
     "Measured seconds a step, or predicted ones with the work that a bench has measured."
     rule, record = arm.rule, arm.runs[0].record
-    is_local_or_low_rank = rule["strategy"] == "allreduce" and (rule["sync_every"] > 1 or rule["wire"] == "lowrank")
+    is_local_or_low_rank = isinstance(method_of(rule), LocalSGDMethod | PowerSGDMethod)
     full = round(rule["sync_epochs"] * arm.runs[0].steps_per_epoch) if is_local_or_low_rank else rule["full_sync_steps"]
     full = full if full < record["steps"] else 0
     first, later, final_mean = _replayed(arm, machines, full)

@@ -4,13 +4,14 @@
 
 # %% auto #0
 __all__ = ['LOOKS', 'OWN_COLOURS', 'LABELS', 'SOONER', 'Look', 'own_name', 'look_of', 'words_of', 'in_words', 'display_names',
-           'label_of', 'settings_line', 'explain_name', 'plot_order', 'is_worth_own_models', 'keeps_one_model',
-           'spread_out', 'label_ends']
+           'label_of', 'settings_line', 'explain_name', 'plot_order', 'is_worth_own_models', 'spread_out', 'label_ends']
 
 # %% ../../nbs/base/methods.ipynb #043de8f6
 import re
 from collections.abc import Iterable
 from typing import Any, NamedTuple
+
+from .method_types import RULE_NAMES, DDPMethod, DiLoCoMethod, method_of
 
 # %% ../../nbs/base/methods.ipynb #e566cda9
 class MethodSpec(NamedTuple):
@@ -109,15 +110,16 @@ def own_name(
     return name.rpartition(":")[2]
 
 # %% ../../nbs/base/methods.ipynb #f9017e9c
-BASELINES = {  # the built-in update rules
-    "qgm": Look("quasi-global momentum", ("#AA4499", "#D08FC5")),
-    "gradient-tracking": Look("gradient tracking", ("#117733", "#5FAF7A")),
-    "exact-diffusion": Look("exact diffusion", ("#999933", "#C2C270")),
-    "push-sum": Look("push-sum", ("#CC6677", "#E3A5AF")),
-    "relay-sgd": Look("RelaySGD", ("#44AA99", "#2A6E62")),
-    "noloco": Look("NoLoCo", ("#6A3D9A", "#A98BC9")),
-    "eager-diloco": Look("eager DiLoCo", ("#B15928", "#D9996F")),
+_RULE_COLOURS = {
+    "qgm": ("#AA4499", "#D08FC5"),
+    "gradient-tracking": ("#117733", "#5FAF7A"),
+    "exact-diffusion": ("#999933", "#C2C270"),
+    "push-sum": ("#CC6677", "#E3A5AF"),
+    "relay-sgd": ("#44AA99", "#2A6E62"),
+    "noloco": ("#6A3D9A", "#A98BC9"),
+    "eager-diloco": ("#B15928", "#D9996F"),
 }
+BASELINES = {strategy: Look(name, _RULE_COLOURS.get(strategy, OWN_COLOURS)) for strategy, name in RULE_NAMES.items()}  # the built-in update rules
 BASELINE_DEFAULTS = {  # of the rules with an outer step, after their papers; eager DiLoCo's topology carries no weights
     "noloco": {"sync_every": 50, "outer_lr": 0.7, "outer_momentum": 0.5, "topology": "random-matching"},
     "eager-diloco": {"sync_every": 30, "outer_lr": 0.4, "outer_momentum": 0.9, "topology": "static-ring"},
@@ -150,6 +152,9 @@ def words_of(
 ) -> list[str]:  # such as ["Gossip int2", "ring", "ATC"]
     "The parts of a method's key."
     strategy, every = rule["strategy"], rule["sync_every"]
+    method = method_of(rule)
+    if isinstance(method, DiLoCoMethod) and method.is_local_sgd:
+        return [f"{method.name} {every} {own_name(method.wire)}", *_details(rule)]
     if strategy == "allreduce" and rule.get("between") == "machines":
         return [f"{strategy_key('ddp-machines')} {rule['wire']}", *_details(rule | {"between": "workers"})]
     names = [_kind(strategy, own_name(rule["wire"]), rule["wire_rank"], every)]
@@ -334,7 +339,7 @@ def plot_order(
     rule: dict,  # as for `in_words`
 ) -> tuple:  # a sort key
     "All-Reduce first, the plain one before its variants; then the others."
-    return rule["strategy"] != "allreduce", in_words(rule) != LOOKS["allreduce"].label
+    return not isinstance(method_of(rule), DDPMethod), in_words(rule) != LOOKS["allreduce"].label
 
 # %% ../../nbs/base/methods.ipynb #89048431
 LABELS = {name: method.label for name, method in METHODS.items()}  # by the names of `rscd run --method`
@@ -346,13 +351,6 @@ def is_worth_own_models(
 ) -> bool:
     "Tell whether a method with a model for each worker is to be taken."
     return lead >= SOONER
-
-
-def keeps_one_model(
-    rule: dict,  # as for `in_words`
-) -> bool:
-    "Tell whether all workers have the same weights after each step."
-    return rule["strategy"] in ("allreduce", "ddp-machines") and rule["sync_every"] == 1
 
 # %% ../../nbs/base/methods.ipynb #c202cd20
 def spread_out(
@@ -395,4 +393,4 @@ def suited_outer_step(sync_every: int) -> tuple[float, float]:
 # %% ../../nbs/base/methods.ipynb #cc28d1c8
 def keeps_loss_weights(rule: dict) -> bool:
     "Whether weights on the workers' losses reach the model."
-    return keeps_one_model(rule) or (rule["optimizer"] == "sgd" and not rule["clip_norm"])
+    return method_of(rule).keeps_one_model or (rule["optimizer"] == "sgd" and not rule["clip_norm"])

@@ -19,6 +19,7 @@ from torch import nn
 from rscd_nb.algorithms.allreduce import BUCKET_MB, FIRST_MB, ROUNDED
 from rscd_nb.algorithms.registry import resolve_rounds
 from rscd_nb.algorithms.shared_statistics import batch_norms
+from rscd_nb.base.method_types import DDPMethod, DecentDPMethod, DiLoCoMethod, GossipMethod, RuleMethod, StreamMethod
 from rscd_nb.clock.pattern import Event, Exchange, Groups, Pattern, Step, blocking
 from rscd_nb.config import SHARED, TrainConfig
 from rscd_nb.core import UserError, is_own
@@ -200,10 +201,10 @@ def _round(
     job: Job, topology: Topology, number: int, size: float, at: float, slot: str, is_queued: bool
 ) -> list[Event]:
     "The starts of a round's exchanges."
-    cfg, by_kind = job.cfg, dict[str, dict]()
+    cfg, by_kind, is_sum = job.cfg, dict[str, dict](), isinstance(job.cfg.method, DecentDPMethod)
     for group in topology.groups(number):
         if len(group) > 1:
-            kind = "sum" if cfg.strategy == "decent-dp" else group_kind(len(group), cfg.wire == "fp32", is_queued)
+            kind = "sum" if is_sum else group_kind(len(group), cfg.wire == "fp32", is_queued)
             by_kind.setdefault(kind, {})[group] = size
     return [Event(at, slot, group_exchange(job, kind, sizes)) for kind, sizes in by_kind.items()]
 
@@ -211,12 +212,12 @@ def _round(
 def _gossip_buckets(job: Job) -> list[Bucket]:
     cfg = job.cfg
     named = [(str(k), torch.empty(shape, device="meta")) for k, shape in enumerate(job.shapes.tensors)][::-1]
-    if cfg.strategy == "diloco":
+    if isinstance(cfg.method, DiLoCoMethod):
         runs = fill_buckets(named, 4 * job.shapes.parameters / 2**20 / cfg.fragments)
         plan = [(run, k * cfg.sync_every // len(runs)) for k, run in enumerate(runs)]
     else:
         plan = plan_buckets(
-            named, cfg.bucket_mb or (BUCKET_MB if cfg.strategy == "decent-dp" else None), cfg.sync_every
+            named, cfg.bucket_mb or (BUCKET_MB if isinstance(cfg.method, DecentDPMethod) else None), cfg.sync_every
         )
     buckets = [job.bucket([int(name) for name, _ in run], phase) for run, phase in plan]
     if job.workers > len(job.replicas):  # a machine's workers wait together
@@ -226,9 +227,9 @@ def _gossip_buckets(job: Job) -> list[Bucket]:
 
 
 def _gossip(job: Job, topology: Topology, bits: float) -> Iterator[list[Event]]:
-    cfg, buckets, is_diloco = job.cfg, _gossip_buckets(job), job.cfg.strategy == "diloco"
+    cfg, buckets, is_diloco = job.cfg, _gossip_buckets(job), isinstance(job.cfg.method, DiLoCoMethod)
     is_blocking, age = not cfg.overlap if is_diloco else cfg.order == "atc", max(1, cfg.overlap)
-    rounds = [2 * (cfg.strategy == "decent-dp")] * len(buckets)  # its numbering
+    rounds = [2 * isinstance(cfg.method, DecentDPMethod)] * len(buckets)  # its numbering
     scatters = cfg.exchange == "reduce-scatter" and len(job.replicas) > 2  # a round of shards, then their all-gather
     sizes = [bucket.weights * bits / 8 / (len(job.replicas) if scatters else 1) for bucket in buckets]
     waits: dict[int, list[Event]] = {}  # by step
@@ -285,7 +286,7 @@ def rule_call(at: float, slot: str, call: str, sizes: Mapping[Any, int]) -> list
 def _rule(job: Job, topology: Topology) -> Iterator[list[Event]]:
     around, is_overlapped = (
         neighborhoods(topology, range(job.workers)),
-        job.cfg.strategy == "gossip" and job.cfg.order == "awc",
+        isinstance(job.cfg.method, GossipMethod) and job.cfg.order == "awc",
     )
     calls, size = _RULE_CALLS[job.cfg.strategy], round(job.shapes.parameters * STREAM_BITS[job.cfg.wire] / 8)
     if job.cfg.wire != "fp32":  # NoLoCo then has a message for each peer
@@ -328,7 +329,7 @@ def _batchnorm(job: Job) -> list[Event]:
 
 def completed(pattern: Pattern, job: Job) -> Pattern:
     "Add the communication within machines and that of BatchNorm to the messages between replicas."
-    shares_replicas = job.cfg.strategy != "allreduce" and job.workers > len(job.replicas)
+    shares_replicas = not isinstance(job.cfg.method, DDPMethod) and job.workers > len(job.replicas)
     local = _batchnorm(job) if job.cfg.sync_bn else []
     local += _ddp(job.replicas, job.gradient_buckets(BUCKET_MB)) if shares_replicas else []
 
@@ -351,16 +352,16 @@ def between_replicas(job: Job, steps: int, bits: float | None = None) -> Pattern
     cfg, replicas = job.cfg, len(job.replicas)
     if cfg.sync_every == "auto":
         raise UserError("train.sync_every auto follows its link; set sync_every and overlap to the values in the log.")
-    if replicas == 1 and (cfg.strategy != "allreduce" or job.workers == 1):
+    if replicas == 1 and (not isinstance(cfg.method, DDPMethod) or job.workers == 1):
         return Pattern(job.workers, [Step()], np.zeros(steps, dtype=np.int64))
     job = replace(job, cfg=resolve_rounds(cfg, job.workers, job.per_node, replicas))
-    name = "complete" if cfg.strategy in ("allreduce", "diloco") else cfg.topology
+    name = "complete" if "topology" in cfg.method.unused else cfg.topology
     topology = make_topology(name, replicas, job.per_node if cfg.between == "workers" else 1)
-    if cfg.strategy == "allreduce":
+    if isinstance(cfg.method, DDPMethod):
         events = _allreduce(job)
     elif cfg.strategy == "eager-diloco":
         events = _eager_diloco(job)
-    elif cfg.strategy in _RULE_CALLS and (topology.weights or cfg.strategy != "gossip"):
+    elif isinstance(cfg.method, RuleMethod) or topology.weights:
         events = _rule(job, topology)
     else:
         events = (_stream if cfg.streams else _gossip)(job, topology, bits or STREAM_BITS[cfg.wire])
@@ -386,7 +387,9 @@ def counted_bits(job: Job, steps: int, bytes_sent: float | None) -> float | None
     "The bits per weight of gossip's or DiLoCo's messages, for `plan`; None where the configuration says them."
     cfg = job.cfg
     has_known_size = cfg.wire in STREAM_BITS and cfg.second_moment not in SHARED
-    if cfg.strategy not in ("gossip", "diloco") or (has_known_size and not (cfg.streams and bytes_sent)):
+    if not isinstance(cfg.method, GossipMethod | StreamMethod | DiLoCoMethod) or (
+        has_known_size and not (cfg.streams and bytes_sent)
+    ):
         return None
     if bytes_sent is None:
         raise UserError("its record does not say how many bytes were sent; train it again.")
@@ -398,5 +401,5 @@ def with_final_mean(pattern: Pattern, job: Job) -> Pattern:
     "Append a step that waits for the last messages, and one with the mean of all workers' weights if it is needed."
     cfg, steps = job.cfg, len(pattern.order)
     has_just_averaged = steps % cfg.sync_every == 0 and cfg.fragments == 1 and not cfg.overlap
-    are_equal = len(job.replicas) == 1 or (cfg.strategy in ("allreduce", "diloco") and has_just_averaged)
+    are_equal = len(job.replicas) == 1 or (isinstance(cfg.method, DDPMethod | DiLoCoMethod) and has_just_averaged)
     return pattern.ending_with([]).then(Step.of([] if are_equal else mean_of_all(job, at=0), length=0))

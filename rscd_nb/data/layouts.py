@@ -81,7 +81,7 @@ def what_is_there(
         return f"{packed[0].name}, still packed; unpack it{others}: {_unpack(packed[0], into)}"
     home = str(root)
     sorted_home = f"{os.path.normpath(root)}-sorted"
-    if parquet := parquet_files(root):
+    if parquet := sorted(path for depth in range(3) for path in root.glob("[!.]*/" * depth + "[!.]*.parquet")):
         name = parquet[0].relative_to(root)
         command = f"rscd data convert {quote(home)} {quote(sorted_home)}"
         return f"images in parquet files ({name}); write them to folders: {command}"

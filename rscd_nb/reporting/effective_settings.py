@@ -10,40 +10,20 @@ from collections.abc import Iterable, Sequence
 
 from ..analysis.factors import Factors, Row
 from ..analysis.runs import grouped
-from ..base.methods import BASELINE_DEFAULTS
+from ..base.method_types import CustomMethod, GossipMethod, method_of
 from ..config import TrainConfig
-from ..core import is_own
 
 # %% ../../nbs/reporting/effective_settings.ipynb #665b3c4e
-_GOSSIP_KEYS = ("topology", "order", "rounds_per_step")
 _ENGINE_KEYS = ("wire", "wire_rank", "bucket_mb", "sync_every", "order", "rounds_per_step", "fragments", "overlap")
 
 
-def _of_other_methods(factors: Factors) -> set[str]:
-    "The keys that a built-in strategy has no use for."
-    strategy, is_sparse = factors["strategy"], factors["wire"] == "sparse"
-    is_stream = strategy == "gossip" and (factors["overlap"] or is_sparse)
-    has_outer_step = (is_stream or strategy in ("diloco", *BASELINE_DEFAULTS)) and factors["sync_every"] != "auto"
-    is_used = {
-        ("outer_lr", "outer_momentum"): has_outer_step,
-        ("fragments", "exchange"): strategy == "diloco",
-        ("overlap",): strategy in ("gossip", "diloco"),
-        ("correct_noise", "full_sync_steps"): strategy == "gossip",
-        ("wire_rank",): factors["wire"] == "lowrank" or is_own(factors["wire"]),
-    }
-    return {key for keys, used in is_used.items() if not used for key in keys}
-
-
 def _ignored(row: Row, same_strategy: Sequence[Row]) -> set[str]:
-    factors, strategy = row.factors, row.factors["strategy"]
+    factors, method = row.factors, method_of(row.factors)
     keys = {*factors["unused"], *(key for key in factors if key.startswith("params.") and factors[key] is None)}
-    if strategy in ("allreduce", "diloco"):
-        keys |= {*_GOSSIP_KEYS}
-    if not is_own(strategy):
-        keys |= _of_other_methods(factors)
-    if not is_own(strategy) and strategy != "qgm":
+    keys |= method.unused
+    if not isinstance(method, CustomMethod) and method.family != "qgm":  # which has its own momentum
         keys.add("beta2" if factors["optimizer"] == "sgd" else "momentum")
-    if row.all_runs[0].record.get("update_rule") and strategy != "gossip":
+    if row.all_runs[0].record.get("update_rule") and not isinstance(method, GossipMethod):
         defaults = {key: TrainConfig.model_fields[key].default for key in _ENGINE_KEYS}
         keys |= {key for key in defaults if all(other.factors[key] == defaults[key] for other in same_strategy)}
     return keys

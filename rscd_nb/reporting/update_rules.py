@@ -18,7 +18,19 @@ from ..analysis.factors import Row
 from ..analysis.figures import figure_text
 from ..analysis.number_format import counted, listed, plain
 from ..analysis.runs import Run, grouped
-from ..base.methods import BASELINE_DEFAULTS, BASELINES, own_name, suited_outer_step
+from rscd_nb.base.method_types import (
+    AllReduceMethod,
+    CustomMethod,
+    DecentDPMethod,
+    DiLoCoMethod,
+    DiLoCoStreamMethod,
+    GossipMethod,
+    LocalSGDMethod,
+    PowerSGDMethod,
+    StreamMethod,
+    method_of,
+)
+from ..base.methods import own_name, suited_outer_step
 from ..config import TrainConfig
 from ..core import UserError, is_own
 from ..distributed.topology import Topology, draw_rounds, make_topology
@@ -30,7 +42,10 @@ from .run_set import RunSet, about, either
 # %% ../../nbs/reporting/update_rules.ipynb #23c65e48
 _MEAN_GRADIENT = r"x \leftarrow x - u\left(\frac{1}{n} \sum_{j} g_j\right)"
 _AWC = r"x_i \leftarrow \sum_{j} W_{ij} x_j - u(g_i)"
-_SPARSE = "Streaming gossip (sparse)"
+_SPARSE, _AUTOMATIC = "Streaming gossip (sparse)", "Streaming DiLoCo (automatic schedule)"
+_OUTER_STEP = (
+    r"d = \frac{1}{n} \sum_{j} (x - x_j), \quad m \leftarrow \beta m + d, \quad x \leftarrow x - \eta (d + \beta m)"
+)
 RULES = {  # by name: what the method does, and its formula
     "All-Reduce": (
         "averages the gradients of all workers in every step, as PyTorch's DistributedDataParallel does. "
@@ -45,8 +60,13 @@ RULES = {  # by name: what the method does, and its formula
         "lets each worker take steps on its own, starting from shared weights $x$. Periodically, the mean change is "
         r"the gradient of an outer optimizer with learning rate $\eta$ and Nesterov momentum $\beta$, and the workers "
         "continue from its result.",
-        r"d = \frac{1}{n} \sum_{j} (x - x_j), \quad m \leftarrow \beta m + d, "
-        r"\quad x \leftarrow x - \eta (d + \beta m)",
+        _OUTER_STEP,
+    ),
+    "Streaming DiLoCo": (
+        "lets each worker take steps on its own, and exchanges one fragment of the model at a time while training "
+        r"continues. A fragment's mean change is the gradient of an outer optimizer with learning rate $\eta$ and "
+        r"Nesterov momentum $\beta$, which moves the shared weights $x$.",
+        _OUTER_STEP,
     ),
     "decent-dp": (
         "is a library for decentralized training. Each worker keeps its own model and optimizer state, and "
@@ -62,7 +82,7 @@ RULES = {  # by name: what the method does, and its formula
         "gives each worker its own model. A worker first updates it, and then averages it with those of its peers.",
         r"x_i \leftarrow \sum_{j} W_{ij} \left(x_j - u(g_j)\right)",
     ),
-    "Streaming DiLoCo": (
+    _AUTOMATIC: (
         "gives each worker its own model, and sends one fragment of it to all workers in each step while training "
         r"continues. An outer step $o$ is applied to the average of their copies $\tilde{x}_j$, and the worker adds "
         "its progress since sending.",
@@ -127,6 +147,7 @@ REFERENCES = {  # by name in RULES: the relation to a paper, and its number on a
     "Gossip (adapt-while-communicate)": ("after ", "1705.09056"),
     "Gossip (adapt-then-combine)": ("after ", "1705.09056"),
     "Streaming DiLoCo": ("", "2501.18512"),
+    _AUTOMATIC: ("after ", "2501.18512"),
     "Streaming gossip": ("after ", "2501.18512"),
     _SPARSE: ("after ", "2508.15706"),
     "Quasi-global momentum": ("", "2102.04761"),
@@ -141,20 +162,23 @@ REFERENCES = {  # by name in RULES: the relation to a paper, and its number on a
 
 def rule_of(factors: dict) -> str:
     "The name of a row's rule in `RULES`, or of a custom strategy."
-    strategy, every = factors["strategy"], factors["sync_every"]
-    if strategy == "allreduce":
-        return "All-Reduce" if every == 1 else "Local SGD"
-    if strategy == "diloco" and every == "auto":
-        return "Streaming DiLoCo"
-    if factors["wire"] == "sparse":
-        return _SPARSE
-    if strategy == "gossip" and (every == "auto" or factors["overlap"]):
-        return "Streaming gossip"
-    if strategy == "gossip":
-        return f"Gossip (adapt-{'then-combine' if factors['order'] == 'atc' else 'while-communicate'})"
-    if look := BASELINES.get(strategy):
-        return look.label[0].upper() + look.label[1:]
-    return {"diloco": "DiLoCo"}.get(strategy, strategy)
+    match method := method_of(factors):
+        case CustomMethod(strategy=strategy):
+            return strategy
+        case AllReduceMethod() | PowerSGDMethod():
+            return "All-Reduce"
+        case GossipMethod(order=order):
+            return f"Gossip (adapt-{'then-combine' if order == 'atc' else 'while-communicate'})"
+        case StreamMethod(wire="sparse"):
+            return _SPARSE
+        case DiLoCoMethod(wire="topk"):
+            return "DiLoCo"
+        case DiLoCoStreamMethod():
+            return _AUTOMATIC
+        case DecentDPMethod():
+            return method.name
+        case _:
+            return method.name[0].upper() + method.name[1:]
 
 
 def _rule_used(row: Row) -> str:
@@ -168,7 +192,7 @@ def _compression(factors: dict) -> str:
     formats = {
         "bf16": "rounded to bfloat16",
         "lowrank": f"compressed to factors of rank {factors['wire_rank']}"
-        + f" (PowerSGD, {cite('1905.13727')})" * (factors["strategy"] == "allreduce"),
+        + f" (PowerSGD, {cite('1905.13727')})" * isinstance(method_of(factors), PowerSGDMethod),
         "topk": "compressed by top-k sparsification",
         "sparse": "reduced to the largest of every 32 values",
         **{f"int{bits}": f"quantized to {bits} bits per value" for bits in (2, 4, 8)},
@@ -177,14 +201,14 @@ def _compression(factors: dict) -> str:
 
 
 def _has_fixed_outer_step(factors: dict) -> bool:
-    has_outer_step = factors["strategy"] in ("diloco", *BASELINE_DEFAULTS) or rule_of(factors) == "Streaming gossip"
-    return has_outer_step and factors["sync_every"] != "auto" and factors["outer_lr"] is not None
+    is_used = "outer_lr" not in method_of(factors).unused and rule_of(factors) != "Local SGD"
+    return is_used and factors["outer_lr"] is not None
 
 
 def _has_synchronous_start(factors: dict) -> bool:
-    is_powersgd = rule_of(factors) == "All-Reduce" and factors["wire"] == "lowrank"
-    is_periodic = factors["sync_every"] != 1 and rule_of(factors).startswith(("Local SGD", "Gossip"))
-    return bool(factors["sync_epochs"]) and (is_powersgd or is_periodic)
+    method = method_of(factors)
+    is_periodic = isinstance(method, LocalSGDMethod | GossipMethod) and method.sync_every != 1
+    return bool(factors["sync_epochs"]) and (is_periodic or isinstance(method, PowerSGDMethod))
 
 
 OPTIONS = (  # whether it applies, and its sentence with the values of factors in braces
@@ -194,11 +218,14 @@ OPTIONS = (  # whether it applies, and its sentence with the values of factors i
     (lambda f: f["fragments"] > 1, "It is sent in {fragments} fragments."),
     (lambda f: f["exchange"] == "reduce-scatter", "Three or more workers sum their changes by reduce-scatter."),
     (lambda f: f["overlap"], "A message is merged with a delay of {overlap} steps."),
-    (lambda f: rule_of(f) == "DiLoCo" and f["overlap"], "Workers then move halfway to the shared weights."),
+    (
+        lambda f: isinstance(method_of(f), DiLoCoMethod) and f["overlap"],
+        "Workers then move halfway to the shared weights.",
+    ),
     (_has_synchronous_start, "Training begins with {sync_epochs} fully synchronous epochs."),
     (_has_fixed_outer_step, "The outer learning rate is {outer_lr} and the outer momentum {outer_momentum}."),
     (
-        lambda f: rule_of(f) == "DiLoCo" and f["outer_lr"] is None,
+        lambda f: isinstance(method_of(f), DiLoCoMethod) and f["outer_lr"] is None,
         "The outer step warms up from plain averaging to a learning rate and momentum of {suited}, "
         "and its momentum decays at least as fast as the inner learning rate.",
     ),
@@ -222,7 +249,7 @@ def _has_intervals_by_size(row: Row) -> bool:
     factors, record = row.factors, row.all_runs[0].record
     per_replica = (record["workers_per_node"] or 1) if factors["between"] == "machines" else 1
     is_default = factors["sync_every"] == "auto" or factors["outer_lr"] is None
-    is_dense_stream = _rule_used(row) in ("Streaming gossip", "Streaming DiLoCo")
+    is_dense_stream = _rule_used(row) in ("Streaming gossip", _AUTOMATIC)
     return is_dense_stream and is_default and factors["workers"] > 2 * per_replica and record["defaults"] > 1
 
 
@@ -252,7 +279,9 @@ def _options_text(rows: Sequence[Row]) -> str:
 # %% ../../nbs/reporting/update_rules.ipynb #1ec56862
 def has_topology(row: Row) -> bool:
     "Whether a row's workers average with the peers of a topology."
-    is_built_in = row.factors["strategy"] in ("gossip", "decent-dp") and row.factors["workers"] > 1
+    is_built_in = (
+        isinstance(method_of(row.factors), GossipMethod | StreamMethod | DecentDPMethod) and row.factors["workers"] > 1
+    )
     is_recorded = any(key in row.all_runs[0].record for key in ("rounds", "spectral_gap"))
     return (is_built_in or is_recorded) and _rule_used(row) != _SPARSE and "topology" not in row.factors["unused"]
 

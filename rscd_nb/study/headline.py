@@ -19,6 +19,7 @@ from rscd_nb.analysis.factors import OPTIMIZERS
 from rscd_nb.analysis.number_format import points, with_margin
 from rscd_nb.analysis.runs import Run
 from rscd_nb.analysis.statistics import interval
+from rscd_nb.base.method_types import DiLoCoMethod, method_of
 from rscd_nb.base.methods import colour_of_label
 from rscd_nb.study.road_surfaces import (
     ACCUMULATED,
@@ -54,7 +55,7 @@ def _label(run: Run) -> str | None:
     rule = run.rule
     if rule["strategy"] == "allreduce" and rule["between"] == "workers" and rule["wire"] in _HOOKS:
         return ACCUMULATED if rule["wire"] == "lowrank" and _accumulate(run) > 1 else _HOOKS[rule["wire"]]
-    if rule["strategy"] == "diloco" and (rule["outer_lr"], rule["outer_momentum"]) == (1, 0):  # the plain mean
+    if isinstance(method := method_of(rule), DiLoCoMethod) and method.is_local_sgd:
         return LOCAL if rule["sync_every"] < run.record["steps"] else ONCE
     return method_label(run)
 

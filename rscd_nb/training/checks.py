@@ -23,7 +23,7 @@ from torch import Tensor, nn
 
 from ..algorithms.compilation import check_compiler
 from ..algorithms.optimizer_probes import check_arrangement, suit_format_to_optimizer
-from ..algorithms.registry import check_strategy, check_train_params, strategy_for
+from ..algorithms.registry import check_strategy, check_train_params, check_unused_keys, strategy_for
 from ..algorithms.simulate import check_memory, free_memory
 from ..base.dependencies import require_decent_dp
 from ..base.storage import best_effort, make_folder
@@ -213,6 +213,8 @@ def plan(
         )
     check_training(t, world_size, t.simulate or processes_per_node)
     check_params(cfg.data)
+    if not trained_on:  # a run that has begun may finish
+        check_unused_keys(t)
     if t.compile:
         check_compiler(pick_device(t.device))
     if cfg.data.loader == "dali":

@@ -39,7 +39,7 @@ def _check_simulation(cfg: TrainConfig) -> None:
     if cfg.between == "machines":
         sharing = cfg.workers_per_node or cfg.simulate
     else:
-        is_plain = cfg.strategy == "allreduce" and cfg.sync_every == 1 and cfg.wire in ("fp32", "lowrank")
+        is_plain = cfg.method.keeps_one_model and cfg.wire in ("fp32", "lowrank")
         sharing = cfg.simulate if is_plain else 1
     if workers_per_turn(cfg) > sharing:
         usable = "allreduce in fp32 with train.between=workers" if cfg.sync_bn == "all" else "train.between=machines"
