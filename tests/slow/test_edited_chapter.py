@@ -137,9 +137,6 @@ class EditedChapter(unittest.TestCase):
         (step,) = [cell for cell in notebook.cells if "def train_step" in cell.source]
         step.source = re.sub(r" +logits = worker.*\n.*\n", indent(mixup, " " * 12), step.source)
         step.source = step.source.replace("worker.finish()", f"{clip}; worker.finish()")
-        (data,) = [cell for cell in notebook.cells if "write_synthetic(" in cell.source]
-        write_synthetic(self.project / "roads", train=270, val=54)  # this process has the images cached
-        data.source = data.source.replace('new_folder() / "roads"', '"roads"')
         last = """
 test_eq(list(record["edits"]), ["training.train.train_step"])
 test_eq(resumed["final"], record["final"])
