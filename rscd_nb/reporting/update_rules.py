@@ -382,7 +382,7 @@ def _topology_blocks(rows: Sequence[Row]) -> Iterator[Block]:
     for (row, topology), *_ in kinds[:MAX_TOPOLOGIES]:
         label = f"{own_name(row.factors['topology'])}, {_replicas_text(row.all_runs[0])}"
         if (gap := row.all_runs[0].record.get("spectral_gap")) is not None:
-            label = label.replace(" worker", "\xa0worker") + f", gap\xa0{gap:.2g}"
+            label = re.sub(" (worker|node)", "\xa0\\1", label) + f", gap\xa0{gap:.2g}"
         topologies[f"{label} ({len(topologies) + 1})" if label in topologies else label] = topology
     names = {row: plain(row.name or own_name(rule_of(row.factors))) for row in rows}
     used = {names[some[0]]: either(some, "topology", own_name) for some in grouped(rows, names.get)}
