@@ -262,7 +262,7 @@ def train(
         workers = cfg.train.simulate or nproc
         check_training(cfg.train, workers, workers)  # a mistake is told before images are written
         write_missing(cfg.data.root)
-    if (changes := check_labels(cfg.data.root)) and (cluster is None or cluster.node == 0):
+    if (changes := check_labels(cfg.data.root, may_resume=True)) and (cluster is None or cluster.node == 0):
         logger.warning(f"warning: {changes}")
     start = lambda here: launch(cfg, nproc, runs, restarts, cluster=here or cluster)
     with stop_ends_trial(bool(swept) and not slurm):
@@ -437,9 +437,9 @@ def sweep_command(
         return print(submit(this, todo, slurm, runs, report, account, options or ()) if todo else f"all {len(this)} runs have finished{' or diverged' * any(has_diverged)}; nothing is submitted")
     for root in {cfg.data.root for cfg in this.configs}:
         write_missing(root)
-        if changes := check_labels(root):
+        if changes := check_labels(root, may_resume=True):
             logger.warning(f"warning: {changes}")
-    this.check_data(nproc)
+    this.check_data(nproc, runs, network)
     check_folder(runs, "--runs")
     check_folder(report, "--report")
     where = f"the report is in {report / 'results.md'} and {report / 'method.md'}; as one page: {report / 'report.html'}"

@@ -77,6 +77,13 @@ def test_deleted_images_are_not_trained_on(photos, out, deleted):
     assert sum(follow_remedy(root, "no longer in the class folders").values()) == 12 - len(deleted)
 
 
+def test_run_that_has_begun_may_finish(photos):
+    split_photographs(photos)
+    before = trained_classes(photos)
+    (photos / "dry/a.png").unlink()
+    assert trained_classes(photos) == before
+
+
 def test_class_folders_may_be_deleted_altogether(photos):
     split_photographs(photos)
     for name in ("dry", "wet"):

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from test_light import named, with_requirements
 
-from rscd_nb.base.files import WORKING
+from rscd_nb.base.workspace import WORKING
 from rscd_nb.custom.exports import is_added
 
 ROOT = Path(__file__).resolve().parent.parent

@@ -23,7 +23,7 @@ from .gossip import Gossip
 from .rule_strategy import RuleParallel
 from .strategy import Parallel
 from .update_rule import UpdateRule
-from ..base.method_types import GossipMethod
+from ..base.method_types import AllReduceMethod, GossipMethod
 from ..config import TrainConfig
 from ..core import UserError, find, is_own
 from ..custom.parts import bind_params, check_params, with_params
@@ -88,7 +88,7 @@ def check_unused_keys(cfg: TrainConfig) -> None:
             remedy = "leave it out"
             if key.startswith("outer") and isinstance(method, GossipMethod):
                 remedy += ", or set train.overlap to select streaming gossip"
-            elif key == "wire_rank":
+            elif key == "wire_rank" and isinstance(method, GossipMethod | AllReduceMethod):
                 remedy += ", or set train.wire=lowrank"
             raise UserError(f"train.{key} {value} has no effect on {method.name}; {remedy}.")
 

@@ -55,6 +55,11 @@ def parquet_files(
     return sorted(path for path in found if not any(part[0] == "." for part in path.relative_to(root).parts))
 
 
+def _width(table: Path) -> int:
+    with open(table, "rb") as file:
+        return len(re.split(rb"[,;\t]", file.readline(10_000)))
+
+
 def _labels_files(root: Path, files: list[Path]) -> list[Path]:
     "One table for each split, beside the splits' folders or in them; otherwise the likeliest table."
     tables = [path for path in files if path.suffix.lower() in _TABLES]
@@ -63,8 +68,10 @@ def _labels_files(root: Path, files: list[Path]) -> list[Path]:
     inside = [path for folder in folders for path in sorted(folder.iterdir()) if path.suffix.lower() in _TABLES]
     for group in (tables, lists, inside):
         named = {path: splits for path in group if len(splits := splits_in_name(str(path.relative_to(root)))) == 1}
-        if len(named) > 1 and {"train"} in named.values():
-            return list(named)
+        if len(named) > 1 and (train := [path for path in named if named[path] == {"train"}]):
+            return [
+                path for path in named if _width(path) >= _width(train[0])
+            ]  # a competition's test.csv has no labels
     likely = ("label", "class", "train")  # in the name of a table of classes
     return sorted(tables or inside, key=lambda path: not any(word in path.name.lower() for word in likely))[:1]
 

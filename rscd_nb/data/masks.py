@@ -16,7 +16,7 @@ import pyarrow.compute as pc
 from rscd_nb.core import UserError
 
 # %% ../../nbs/data/masks.ipynb #1607e6ef
-_WORDS = r"(masks?|gt|ground[-_ ]?truths?|seg|segmentations?)"
+_WORDS = r"(masks?|gt|ground[-_ ]?truths?|seg|segmentations?|annotations?|trimaps?)"
 _SUFFIX = re.compile(rf"(?i)[-_. ]{_WORDS}([-_ ]?\d+)?\.\w+$")
 
 

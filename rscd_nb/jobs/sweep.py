@@ -98,12 +98,16 @@ class Sweep:
     def check_data(
         self,
         nproc: int,  # workers of each run, unless they are simulated
+        runs: Path | None = None,  # the runs that have begun in this folder are not checked
+        network: str | None = None,  # emulated
     ) -> None:  # raises UserError
         "Refuse images with which a run could not begin, or that its model does not take. On the machine that trains, where they are."
         from rscd_nb.training.checks import plan
 
         seen = set()
         for cfg in self.configs:
+            if runs and ((run_dir := _folder(cfg, nproc, runs, network)).exists() or is_packed(run_dir)):
+                continue
             alike = cfg.train.model_copy(update={"name": "any", "seed": 0, "lr": 1.0})
             if (key := cfg.model_copy(update={"train": alike}).model_dump_json()) not in seen:
                 seen.add(key)

@@ -220,7 +220,7 @@ def plan(
     if cfg.data.loader == "dali":
         loader_class("dali")
     if "RSCD_LAUNCHER" not in os.environ:  # a launcher has checked them for its workers
-        check_labels(cfg.data.root)
+        check_labels(cfg.data.root, may_resume=bool(trained_on))
     data = staged_data(cfg, trained_on)
     if cfg.data.test:
         read_test_split(cfg, data)

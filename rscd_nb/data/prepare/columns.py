@@ -171,10 +171,7 @@ def _split_column(table: Table, among: Sequence[int]) -> int | None:  # raises U
     return table.only(found, "splits") if found else None
 
 
-def _class_column(table: Table, among: Sequence[int]) -> int:  # raises UserError
-    if headed := table.headed(_CLASS, among) or table.headed(_CLASS_SYNONYM, among):
-        headed = [k for k in headed if table.cells(k)] or headed
-        return table.only(sorted(headed, key=lambda k: all(map(_is_number, table.cells(k)))), "classes")
+def _class_candidates(table: Table, among: Sequence[int]) -> list[int]:
     ids = table.headed(_FILE, among) + table.headed(re.compile(f"id|{_INDEX.pattern}"), among)
     left = []
     for k in among:
@@ -182,6 +179,14 @@ def _class_column(table: Table, among: Sequence[int]) -> int:  # raises UserErro
         distinct = len(set(cells))
         if cells and not (distinct == len(cells) > 1 and k in ids or distinct > max(10, 0.9 * len(cells))):
             left.append(k)
+    return left
+
+
+def _class_column(table: Table, among: Sequence[int]) -> int:  # raises UserError
+    if headed := table.headed(_CLASS, among) or table.headed(_CLASS_SYNONYM, among):
+        headed = [k for k in headed if table.cells(k)] or headed
+        return table.only(sorted(headed, key=lambda k: all(map(_is_number, table.cells(k)))), "classes")
+    left = _class_candidates(table, among)
     if not left:
         raise table.error("has no column that looks like classes")
     if len(left) > 1:
@@ -194,6 +199,8 @@ def _one_hot_columns(table: Table, among: Sequence[int]) -> list[int]:
         return []
     among = [k for k in among if table.header[k] and table.cells(k)]
     flags = [k for k in among if fmean(_truth(cell) is not None for cell in table.cells(k)) > 0.8]
+    if _class_candidates(table, [k for k in among if k not in flags]):
+        return []
     return flags if len(flags) > 1 and not all(may_name_splits(table.header[k]) for k in flags) else []
 
 

@@ -141,10 +141,13 @@ def _entries(
         _must_be_ascii(content, content.rows, [k for k in (file, label, split) if k is not None])
     _must_be_aligned(content, [row for row in content.rows if files.has(row[file])], label)
     whole = _split_by_name(table, is_alone) if split is None else None
-    entries = []
+    entries, is_held_out = [], splits_in_name(table.stem) in ({"val"}, {"test"})
     for row in content.rows:
         is_known = files.has(row[file])
         side = _split(content, row, split) if is_known and split is not None else whole
+        if side == "train" and is_held_out and not is_alone:
+            problem = f"is named like a table of held-out images, but line {row.line} is marked for training"
+            raise UserError(f"{table} {problem}; rename it, or ignore the split column with --columns FILE,CLASS.")
         entries.append(_Entry(row[file], files.find(row[file], side or "train") if is_known else [], row[label], side))
     return entries, _reading(content, encoding, file, label, split, whole)
 

@@ -27,7 +27,8 @@ from .labels import counted, listed
 
 # %% ../../../nbs/data/prepare/parquet.ipynb #7227988d
 def _without_shard(path: Path) -> Path:
-    return path.parent / re.sub(r"(^|[-_.])\d{3,}.*|[-_.]?\d+$", "", path.stem)
+    name = re.sub(r"(^|[-_.])\d{3,}.*|[-_.]?\d+$", "", path.stem)
+    return path.parent / "-".join([name, *sorted(splits_in_name(path.stem))])
 
 
 def _splits_of(root: Path) -> dict[Path, str]:  # by path in `root`; raises UserError
@@ -85,6 +86,17 @@ def _holds_images(kind: pa.DataType) -> bool:
     return pa.types.is_binary(kind) or pa.types.is_large_binary(kind)
 
 
+def _may_hold_splits(path: Path, field: pa.Field) -> bool:
+    if may_name_splits(field.name):
+        return True
+    if not (
+        pa.types.is_string(field.type) or pa.types.is_large_string(field.type) or pa.types.is_dictionary(field.type)
+    ):
+        return False
+    values = set(pq.read_table(path, columns=[field.name])[field.name].to_pylist())
+    return len(values) < 10 and any(split_in(str(value)) in ("val", "test") for value in values)
+
+
 def _columns(path: Path) -> _Columns:  # raises UserError
     if inspect(str(path)).problem == LFS_POINTER:
         raise UserError(f"{path} {LFS_POINTER}.")
@@ -99,7 +111,9 @@ def _columns(path: Path) -> _Columns:  # raises UserError
         raise UserError(
             f"{path} has a {kind} for each image in the column {label}; a classifier needs one class per image."
         )
-    if unused := [name for name in schema.names if name not in (label, *splits[:1]) and may_name_splits(name)]:
+    if unused := [
+        field.name for field in schema if field.name not in (label, *splits[:1]) and _may_hold_splits(path, field)
+    ]:
         raise UserError(f"{path} may have splits in the column {unused[0]}; remove it, or write a file for each split.")
     return _Columns(image, label, splits[0] if splits else None, tuple(features.get(label, {}).get("names", ())))
 

@@ -216,12 +216,15 @@ def _compare(
     )
 
 # %% ../../../nbs/data/prepare/stale_splits.ipynb #a98fde8b
-def check_labels(root: Path) -> str:  # raises UserError
+def check_labels(
+    root: Path,
+    may_resume: bool = False,  # a run that has begun may finish, unless labels were corrected
+) -> str:  # raises UserError
     "Refuse a split that is out of date, and describe any other change."
     changes = Changes()
     with suppress(OSError, UserError):  # reading the dataset reports what is wrong with the splits themselves
         changes = changes_since_split(root, everywhere=False)
-    if not changes.is_stale:
+    if not changes.is_stale or may_resume and not (changes.relabeled or changes.edited_table):
         return changes.describe(root)
     is_noted = changes.source or changes.edited_table
     keep = f"delete {root / _SOURCE}" if is_noted else f"move the class folders out of {root}"
