@@ -116,6 +116,7 @@ website:
           - distributed/comm/replicas.ipynb
           - distributed/comm/collectives.ipynb
           - distributed/comm/hierarchical.ipynb
+          - distributed/comm/powersgd.ipynb
           - distributed/comm/gradient_ranges.ipynb
           - distributed/comm/process_group.ipynb
           - distributed/comm/devices.ipynb

@@ -7,7 +7,8 @@ from pathlib import Path
 import pandas as pd
 import torch
 
-from rscd_nb.distributed.wrapper.loop_check import fits, is_streamable
+from rscd_nb.distributed.replica.noise import fits
+from rscd_nb.distributed.wrapper.loop_check import is_streamable
 
 ROOT = Path(__file__).resolve().parent.parent
 MARGINS = {"GPT": 0.03, "CIFAR-10": -1.0}  # as in config/study/stream_optimizers.py

@@ -23,13 +23,14 @@ from .strategy import Parallel, average_
 from ..base.randomness import fork_random_state
 from ..config import SHARED, TrainConfig
 from ..core import UserError
+from ..distributed.comm.collectives import ring_factor
 from ..distributed.comm.devices import is_gpu
 from ..distributed.comm.gradient_ranges import CALIBRATION_STEPS
-from ..distributed.comm.hierarchical import HierarchicalAllReduce, register_hierarchical
+from ..distributed.comm.hierarchical import HIERARCHICAL_BUCKET_MB, HierarchicalAllReduce, register_hierarchical
+from ..distributed.comm.powersgd import powersgd_bytes, register_powersgd
 from ..distributed.comm.process_group import World, gather, keep_group
 from ..distributed.comm.transport import Machine, count_machines, count_workers, equal_machines, whereabouts
 from ..distributed.compression import BLOCK, WIRES, Quantized, in_memory_order
-from ..distributed.methods import HIERARCHICAL_BUCKET_MB, powersgd_bytes, register_powersgd, ring_factor
 from ..distributed.wrapper.buffer_broadcast import restoring_buffers
 from ..models.custom import detach_from_buckets
 from ..models.model import empty_batch

@@ -20,9 +20,9 @@ from ..base.dependencies import require_decent_dp
 from ..base.torch_patches import new_groups_wait
 from ..config import TrainConfig
 from ..core import UserError
+from ..distributed.comm.collectives import ring_factor
 from ..distributed.comm.process_group import World, message_timeout
 from ..distributed.comm.transport import backend_for
-from ..distributed.methods import ring_factor
 from ..distributed.topology import Topology, make_topology
 
 if TYPE_CHECKING:

@@ -24,12 +24,11 @@ from ..base.randomness import fork_random_state
 from ..config import SHARED, TrainConfig
 from ..core import UserError, is_own
 from ..custom.parts import load_part, with_context, with_params
-from ..distributed.comm.collectives import GradientMean, average_
+from ..distributed.comm.collectives import GradientMean, average_, ring_factor
 from ..distributed.comm.process_group import World, workers_may_change
 from ..distributed.comm.transport import Exchange, MemoryExchange, count_machines
 from ..distributed.compression import Wire, find_wire
 from ..distributed.engine import GossipEngine
-from ..distributed.methods import ring_factor
 from ..distributed.parts import choose_parts
 from ..distributed.replica.bucket import GossipBucket, SharedMoment, check_compression
 from ..distributed.replica.options import GossipOptions

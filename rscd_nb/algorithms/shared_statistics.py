@@ -22,11 +22,10 @@ from .batchnorm_operator import as_operator
 from .gradients import GradientScale
 from .sync_batchnorm import Correction, Pool, sync_batch_norm
 from ..config import TrainConfig
-from ..distributed.comm.collectives import average_
+from ..distributed.comm.collectives import average_, ring_factor
 from ..distributed.comm.group_pool import GroupLease, GroupSpec
 from ..distributed.comm.process_group import World, gather, message_timeout
 from ..distributed.comm.transport import Machine, backend_for, count_workers, equal_machines, whereabouts
-from ..distributed.methods import ring_factor
 from ..distributed.wrapper.buffers import measure_statistics
 
 # %% ../../nbs/algorithms/shared_statistics.ipynb #c5c35de5

@@ -29,10 +29,10 @@ from ..config import TrainConfig
 from ..core import UserError, cores
 from ..distributed.comm.collectives import GradientMean
 from ..distributed.comm.devices import is_gpu, record_event
-from ..distributed.comm.hierarchical import segment_size
+from ..distributed.comm.hierarchical import HIERARCHICAL_BUCKET_MB, segment_size
 from ..distributed.comm.process_group import World, keep_group
 from ..distributed.data_parallel import GossipDataParallel
-from ..distributed.methods import HIERARCHICAL_BUCKET_MB, ddp_arguments, use_hierarchical
+from ..distributed.methods import ddp_arguments, use_hierarchical
 from ..distributed.replica.options import rounds_for
 from ..distributed.streaming.fragment_format import load_kernels
 from ..models.resnet50 import make_model

@@ -23,10 +23,9 @@ from rscd_nb.clock.pattern import Event, Exchange, Groups, Pattern, Step, blocki
 from rscd_nb.config import SHARED, TrainConfig
 from rscd_nb.core import UserError, is_own
 from rscd_nb.distributed.comm.gradient_ranges import CALIBRATION_STEPS
-from rscd_nb.distributed.comm.hierarchical import segment_size
+from rscd_nb.distributed.comm.hierarchical import HIERARCHICAL_BUCKET_MB, segment_size
 from rscd_nb.distributed.comm.neighbors import neighborhoods
 from rscd_nb.distributed.compression import lay_out
-from rscd_nb.distributed.methods import HIERARCHICAL_BUCKET_MB
 from rscd_nb.distributed.replica.bucket import fill_buckets, plan_buckets
 from rscd_nb.distributed.replica.schedule import STREAM_BITS
 from rscd_nb.distributed.streaming.intervals import Timing

@@ -16,7 +16,7 @@ from ..base.storage import exists, glob, retry
 from ..config import Config, read_config
 from ..core import UserError, expand
 from ..training.identity.cell_names import with_cell_names
-from ..training.identity.run_code import DEFAULTS, current_edits, edit_tag, stored_defaults
+from ..training.identity.run_code import DEFAULTS, current_edits, edit_tag, stored_defaults, stored_edits
 
 # %% ../../nbs/jobs/run_names.ipynb #de7d0266
 def run_id(
@@ -48,6 +48,14 @@ def _is_of_earlier_version(run_dir: Path) -> bool:
     return packed is not None and packed.record["edits"] is None
 
 
+def _with_earlier_tag(cfg: Config, folder: Path) -> Path | None:
+    "The folder of this run, if an earlier version gave the same training code another tag."
+    arm, edits = f"{cfg.data.name}-{cfg.train.name}-", current_edits()
+    rest = folder.name.removeprefix(arm).removeprefix(f"{edit_tag(edits)}-")
+    tagged = glob(folder.parent, f"{escape(arm)}edit_{'[0-9a-f]' * 6}-{escape(rest)}")
+    return next((other for other in sorted(tagged) if stored_edits(other) == edits), None)
+
+
 def _folder_of(cfg: Config, processes: int | None, runs: str | Path, suffix: str) -> Path:
     "The folder of a run. One that an earlier version named with another hash is found by its configuration."
     name = run_id(cfg, processes)
@@ -62,6 +70,8 @@ def _folder_of(cfg: Config, processes: int | None, runs: str | Path, suffix: str
     ]
     if same_run:
         return max(same_run, key=lambda config: retry(config.stat).st_mtime).parent
+    if tagged := _with_earlier_tag(cfg, folder):
+        return tagged
     earlier = folder.with_name(run_id(cfg.with_earlier_defaults(), processes) + suffix)
     return earlier if _is_of_earlier_version(earlier) else folder
 

@@ -18,7 +18,7 @@ from ..base.randomness import fork_random_state, worker_seed
 from ..config import TrainConfig
 from ..core import is_own
 from ..custom.parts import explained, load_part, part_error, with_context
-from ..distributed.wrapper.loop_check import fits
+from ..distributed.replica.noise import fits
 
 # %% ../../nbs/models/custom.ipynb #528f8343
 _LOSS = "it must map (counts, worker_counts) to a criterion, which maps (logits, labels) to the mean loss"

@@ -24,7 +24,9 @@ from loguru import logger
 
 from ..base.methods import SOONER
 from ..core import Stopped, UserError, check_folder, environment_with, write_atomic
-from ..distributed.methods import METHODS, POWERSGD_RANK, powersgd_bytes, ring_factor
+from ..distributed.comm.collectives import ring_factor
+from ..distributed.comm.powersgd import powersgd_bytes
+from ..distributed.methods import METHODS, POWERSGD_RANK
 from ..launcher.cluster import Cluster
 from ..launcher.job_spec import JobSpec, fewest_and_most, spec_of_script
 from ..launcher.outcome import Interrupted, RunFailed

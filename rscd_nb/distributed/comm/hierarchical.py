@@ -564,6 +564,9 @@ def _hierarchical_hook(state: _HookState, bucket: dist.GradBucket) -> Future[Ten
     return future
 
 
+HIERARCHICAL_BUCKET_MB = 2  # small, so that a slow link starts early and has little left after the backward pass
+
+
 def register_hierarchical(
     model: DistributedDataParallel,  # must not have a communication hook yet
     params: Iterable[Tensor],  # the trained parameters, in the order of the forward pass

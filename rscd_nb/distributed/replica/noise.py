@@ -9,10 +9,11 @@ __all__ = []
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from functools import cache
+from inspect import unwrap
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, optim
 from torch.optim import Optimizer
 
 from ..comm.devices import is_gpu
@@ -213,3 +214,16 @@ def remove_noise(
         if after_step:  # the L2 penalty was that of the weights before the step
             torch._foreach_clamp_min_([row[0] for row in rows], 0.0)
     return bool(found)
+
+# %% ../../../nbs/distributed/replica/noise.ipynb #b09c8cb9
+_FITTING = (optim.SGD, optim.ASGD, optim.Adam, optim.AdamW, optim.NAdam, optim.RAdam, optim.RMSprop, optim.Adagrad)
+
+
+def shares_moment(optimizer: Optimizer) -> bool:
+    "Return whether an optimizer averages its second moment with peers, as `SharedAdam` does."
+    return callable(getattr(optimizer, "shared", None))
+
+
+def fits(optimizer: Optimizer) -> bool:
+    "Return whether gossip supports an optimizer's `step`."
+    return shares_moment(optimizer) or unwrap(type(optimizer).step) in {unwrap(kind.step) for kind in _FITTING}

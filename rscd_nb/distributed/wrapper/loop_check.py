@@ -31,28 +31,16 @@ from ..comm.collectives import BackwardPasses, GradientMean
 from ..comm.devices import is_capturing
 from ..comm.process_group import gather
 from ..comm.workers import Workers
+from ..replica.noise import fits, shares_moment
 from .buffers import Buffers
 from .data_skew import SkewWindow, is_skewed
 from .fallback_cost import TIMED_PASSES, FirstSteps, fallback_seconds, is_link_bound
 from .same_gradients import LAST_SAMPLED_PASS, SAMPLE_SIZE, SameGradients
 
 # %% ../../../nbs/distributed/wrapper/loop_check.ipynb #b50b3443
-_FITTING = (optim.SGD, optim.ASGD, optim.Adam, optim.AdamW, optim.NAdam, optim.RAdam, optim.RMSprop, optim.Adagrad)
-
-
-def shares_moment(optimizer: Optimizer) -> bool:
-    "Return whether an optimizer averages its second moment with peers, as `SharedAdam` does."
-    return callable(getattr(optimizer, "shared", None))
-
-
 def _is_a(optimizer: Optimizer, *names: str) -> bool:
     "`isinstance` by the names of classes, which need not be imported."
     return any(kind.__name__ in names for kind in type(optimizer).__mro__)
-
-
-def fits(optimizer: Optimizer) -> bool:
-    "Return whether gossip supports an optimizer's `step`."
-    return shares_moment(optimizer) or unwrap(type(optimizer).step) in {unwrap(kind.step) for kind in _FITTING}
 
 # %% ../../../nbs/distributed/wrapper/loop_check.ipynb #ceb8f0ad
 def is_streamable(optimizer: Optimizer) -> bool:

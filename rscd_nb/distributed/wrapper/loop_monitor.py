@@ -27,11 +27,11 @@ from rscd_nb.distributed.comm.replicas import shared_parameters, shared_weights,
 from rscd_nb.distributed.comm.transport import backend_for
 from rscd_nb.distributed.engine import GossipEngine
 from rscd_nb.distributed.replica.bucket import GossipBucket
-from rscd_nb.distributed.replica.noise import remembers_squares
+from rscd_nb.distributed.replica.noise import remembers_squares, shares_moment
 from rscd_nb.distributed.wrapper.buffers import Buffers
 from rscd_nb.distributed.wrapper.evaluation import EvaluatedModel, Evaluation
 from rscd_nb.distributed.wrapper.loaded_weights import LoadedWeights
-from rscd_nb.distributed.wrapper.loop_check import GradientSharing, shares_moment
+from rscd_nb.distributed.wrapper.loop_check import GradientSharing
 from rscd_nb.distributed.wrapper.optimizer_buckets import OptimizerBuckets
 from rscd_nb.distributed.wrapper.optimizer_hooks import register_monitor
 from rscd_nb.distributed.wrapper.stalled_ranks import StalledRanks

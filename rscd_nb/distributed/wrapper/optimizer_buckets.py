@@ -16,7 +16,8 @@ from torch.optim import Optimizer
 from rscd_nb.distributed.comm.replicas import shared_parameters, trained_parameters
 from rscd_nb.distributed.engine import GossipEngine
 from rscd_nb.distributed.replica.bucket import GossipBucket, LayerBuckets, SharedMoment, describe_layouts
-from rscd_nb.distributed.wrapper.loop_check import optimizers_of, shares_moment
+from rscd_nb.distributed.replica.noise import shares_moment
+from rscd_nb.distributed.wrapper.loop_check import optimizers_of
 
 # %% ../../../nbs/distributed/wrapper/optimizer_buckets.ipynb #91e3cdab
 def weights_of(optimizer: Optimizer) -> Iterator[Tensor]:

@@ -227,12 +227,29 @@ def warn_of_unused_edits() -> None:
                     )
 
 # %% ../../../nbs/training/identity/run_code.ipynb #51f195b1
+_OF_WRAPPER = re.compile(r"distributed\.(?:methods|data_parallel|local_sgd|wrapper\.\w+)(?=\.)")
+_MOVED_TO = ("comm.powersgd", "comm.collectives", "comm.hierarchical", "replica.noise")
+
+
+def _present_name(name: str) -> str | None:
+    "The name that a stored edit has in this version; None if it cannot change a result."
+    if not (module := _OF_WRAPPER.match(name)) or module[0] in (sources := training_sources()):
+        return name
+    member, homes = name[module.end() + 1 :], [f"distributed.{home}" for home in _MOVED_TO]
+    return next((f"{home}.{member}" for home in homes if member in definitions(sources[home])), None)
+
+
+def _as_present(edits: dict[str, str]) -> dict[str, str]:
+    return {present: digest for name, digest in edits.items() if (present := _present_name(name))}
+
+
 def stored_edits(run_dir: Path) -> dict[str, str] | None:
     "The edits that a folder was trained with; None for an unfinished run of a version that did not record them."
     with ignoring_damage():
-        return read_record(run_dir / "record.json")["edits"] or {}
+        return _as_present(read_record(run_dir / "record.json")["edits"] or {})
     with ignoring_damage():
-        return read_run_state(run_dir)["edits"]
+        edits = read_run_state(run_dir)["edits"]
+        return None if edits is None else _as_present(edits)
     return None
 
 
