@@ -9,7 +9,6 @@ __all__ = []
 import json
 import re
 import shlex
-import tempfile
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
@@ -193,10 +192,6 @@ class Comparison:
         written += [self.out / name / "output.log" for name in ("probe", "alone", *CANDIDATES)]
         if (taken := list(filter(Path.exists, written))) and not (self.out / "probe/earlier.json").exists():
             raise UserError(f"{taken[0]} is not from rscd compare and would be overwritten; choose another --out.")
-        for journal in self.out.glob("*/journal"):  # of version 0.2, if it was killed
-            if any(journal.glob("*.path")):
-                kept = journal.rename(tempfile.mkdtemp(prefix="overwritten-", dir=self.out))
-                _say(f"a killed trial changed the checkpoints named in {kept}/*.path; *.before are their backups.")
 
     @cached_property
     def _guard(self) -> FileGuard:
