@@ -194,6 +194,10 @@ def save(page, name: str, tree: Path) -> None:
         page.locator("[data-command='docmanager:save']").first.click()
     if not saved.value.ok:
         raise Failed(f"{name} cannot be saved: {saved.value.text()}")
+    for _ in range(100):  # an autosave may be rewriting the file, beside its backup
+        if not any(tree.glob("nbs/**/.~*")):
+            break
+        time.sleep(0.1)
     if changed := subprocess.check_output(["git", "ls-files", "--modified", "--others", "--exclude-standard"], cwd=tree, text=True):
         raise Failed(f"running and saving {name} has changed the checkout: {' '.join(changed.split())}")
     if name.endswith("first_run.ipynb") and len(list(tree.glob("runs/*/record.json"))) != 2:

@@ -53,4 +53,5 @@ def test_ignored_key_is_refused_unless_the_run_has_begun(tmp_path, settings, why
 def test_configuration_of_a_run_folder_is_accepted(strategy):
     written = TrainConfig(strategy=strategy).model_dump(exclude_none=True)
     check_unused_keys(cfg := TrainConfig(**written))
+    check_unused_keys(Config(train=TrainConfig(strategy=strategy)).with_former_defaults().train)
     assert cfg.method == TrainConfig(strategy=strategy).method

@@ -80,10 +80,10 @@ def check_train_params(cfg: TrainConfig) -> None:
 def check_unused_keys(cfg: TrainConfig) -> None:
     "Raise `UserError` for a key that was set and has no effect. Keys that a strategy's `check` refuses are not listed."
     defaults, method = cfg.method_defaults, cfg.method
-    is_written_in_full = "fragments" in cfg.model_fields_set  # as a run folder has it, with the defaults
+    lists_defaults = "wire_rank" in cfg.model_fields_set  # as the configuration of a run folder does
     for key in ("topology", "wire_rank", "outer_lr", "outer_momentum"):
         value = getattr(cfg, key)
-        is_given = key.startswith("outer") and key in cfg.model_fields_set and not is_written_in_full
+        is_given = key.startswith("outer") and key in cfg.model_fields_set and not lists_defaults
         if key in method.unused and (is_given or value != defaults[key]):
             remedy = "leave it out"
             if key.startswith("outer") and isinstance(method, GossipMethod):
