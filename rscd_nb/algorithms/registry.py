@@ -80,10 +80,11 @@ def check_train_params(cfg: TrainConfig) -> None:
 def check_unused_keys(cfg: TrainConfig) -> None:
     "Raise `UserError` for a key that was set and has no effect. Keys that a strategy's `check` refuses are not listed."
     defaults, method = cfg.method_defaults, cfg.method
-    lists_defaults = "wire_rank" in cfg.model_fields_set  # as the configuration of a run folder does
+    if cfg.model_fields_set >= {"wire_rank", "outer_lr", "outer_momentum", "correct_noise"}:
+        return  # the configuration of a run folder, which lists its defaults; the oldest ones have no digest
     for key in ("topology", "wire_rank", "outer_lr", "outer_momentum"):
         value = getattr(cfg, key)
-        is_given = key.startswith("outer") and key in cfg.model_fields_set and not lists_defaults
+        is_given = key.startswith("outer") and key in cfg.model_fields_set
         if key in method.unused and (is_given or value != defaults[key]):
             remedy = "leave it out"
             if key.startswith("outer") and isinstance(method, GossipMethod):
