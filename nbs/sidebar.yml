@@ -86,6 +86,7 @@ website:
           - models/gpt.ipynb
           - models/21_optim.ipynb
           - models/global_adam.ipynb
+          - models/muon.ipynb
           - models/22_loss.ipynb
           - models/custom.ipynb
           - models/probes.ipynb
@@ -192,6 +193,7 @@ website:
           - algorithms/baselines/relay_sgd.ipynb
           - algorithms/baselines/noloco.ipynb
           - algorithms/baselines/eager_diloco.ipynb
+          - algorithms/baselines/overlapped_diloco.ipynb
           - algorithms/toy_problems.ipynb
           - algorithms/rule_strategy.ipynb
           - algorithms/rule_worker.ipynb

@@ -26,8 +26,8 @@ from pydantic import BaseModel, ConfigDict, Field, PrivateAttr, ValidationError,
 import rscd_nb.custom.chapters  # from here on, it notes which version of each chapter is imported
 from .core import UserError, as_file, expand, is_own, nearest, write_atomic
 from .base.files import locate, project_folder
-from .base.method_types import DiLoCoMethod, GossipMethod, Method, PowerSGDMethod, StreamMethod, method_of
-from .base.methods import BASELINE_DEFAULTS, METHODS, OTHER_NAMES, PUBLISHED_OUTER_STEP, suited_outer_step
+from .base.method_types import RULES, DiLoCoMethod, GossipMethod, Method, PowerSGDMethod, RuleMethod, StreamMethod, method_of
+from .base.methods import METHODS, OTHER_NAMES, PUBLISHED_OUTER_STEP, suited_outer_step
 from .base.storage import retry
 
 # %% ../nbs/01_config.ipynb #d44c9758
@@ -57,7 +57,7 @@ OWN = ("model", "strategy", "topology", "wire", "loss", "optimizer")  # fields o
 
 # %% ../nbs/01_config.ipynb #05eb5e96
 PARTS = {"partition": "data.partition"} | {field: f"train.{field}" for field in OWN}  # the full key of each
-_BUILT_IN = {"partition": ("iid", "dirichlet", "classes"), "loss": ("cross-entropy",), "optimizer": ("adam", "adamw", "sgd", "accum-adam", "accum-adamw")}
+_BUILT_IN = {"partition": ("iid", "dirichlet", "classes"), "loss": ("cross-entropy",), "optimizer": ("adam", "adamw", "sgd", "muon", "accum-adam", "accum-adamw")}
 
 
 def as_text(field: str, value: Any) -> Any:
@@ -199,18 +199,18 @@ class TrainConfig(_Half):
     val_resize: int = Field(72, ge=8, description="Shorter side before the validation crop, in pixels.")
     val_crop: int = Field(64, ge=8, description="Validation center crop size, in pixels.")
     # strategy
-    strategy: str = Field("allreduce", description="allreduce, decent-dp, gossip, diloco; the update rules qgm, gradient-tracking, exact-diffusion, push-sum, relay-sgd, noloco, eager-diloco; or FILE.py:CLASS.")
-    topology: str = Field("one-peer-exp", description="For decentralized strategies: complete, ring, one-peer-exp, three-peer-exp (for many workers), alternating-exp-ring, random-matching, hyper-hypercube; the general graphs static-ring, torus, star, binary-tree, directed-exp; or FILE.py:FUNCTION. Unset: one-peer-exp; random-matching for noloco.")
+    strategy: str = Field("allreduce", description=f"allreduce, decent-dp, gossip, diloco; the update rules {', '.join(RULES)}; or FILE.py:CLASS.")
+    topology: str = Field("one-peer-exp", description="For decentralized strategies: complete, ring, one-peer-exp, three-peer-exp (for many workers), alternating-exp-ring, random-matching, hyper-hypercube; the general graphs static-ring, torus, star, binary-tree, directed-exp; or FILE.py:FUNCTION. Unset: one-peer-exp, or the update rule's default.")
     wire: str = Field("fp32", description="Compression: fp32, bf16, int8, int4, int2; lowrank (gossip, or allreduce as PowerSGD); topk (diloco, as SparseLoCo); sparse (selects streaming gossip); FILE.py:CLASS (gossip). decent-dp supports only fp32.")
     wire_rank: int = Field(2, ge=1, description="Rank of lowrank compression. Unset: 8 for allreduce (PowerSGD), 2 for gossip.")
-    sync_every: int = Field(1, ge=1, description="Steps between exchanges; above 1, allreduce is local SGD. auto (gossip, diloco): stream fragments on a schedule that follows the link; wire then defaults to int2. Unset: 1; 50 for noloco, 30 for eager-diloco.")
+    sync_every: int = Field(1, ge=1, description="Steps between exchanges; above 1, allreduce is local SGD. auto (gossip, diloco): stream fragments on a schedule that follows the link; wire then defaults to int2. Unset: 1, or the update rule's default.")
     order: Literal["awc", "atc"] = Field("awc", description="gossip: awc (adapt while communicating) overlaps an exchange with a whole step; atc (adapt then combine) completes it before its layers' next forward pass.")
     rounds_per_step: int = Field(1, ge=1, description="gossip with order=atc: consecutive gossip rounds per step, or auto: half of log2(replicas), rounded up. On one-peer-exp, log2(n) rounds average all n workers, up to rounding.")
     outer_lr: float | None = Field(PUBLISHED_OUTER_STEP["outer_lr"], gt=0, description="diloco, and gossip with overlap: outer learning rate. Without this key and the next, the outer step suits the interval and follows the learning rate; with one of them, diloco has 0.7 and 0.9.")
     outer_momentum: float | None = Field(PUBLISHED_OUTER_STEP["outer_momentum"], ge=0, lt=1, description="Nesterov momentum of the same outer step.")
     fragments: int = Field(1, ge=1, description="diloco: model fragments, exchanged at even intervals over sync_every steps. Tensors are not split, so there may be fewer.")
     exchange: Literal["all-gather", "reduce-scatter"] = Field("all-gather", description="diloco with int8, int4 or int2: every replica receives all changes, or each sums one shard and shares it. Among n > 2 replicas, reduce-scatter sends 2/n as many bytes, and quantizes twice.")
-    overlap: int = Field(0, ge=0, description="Steps that overlap an exchange. With 0, diloco blocks. Above 0, gossip is streaming gossip, which ignores order and bucket_mb.")
+    overlap: int = Field(0, ge=0, description="Steps that overlap an exchange. With 0, diloco blocks. Above 0, gossip is streaming gossip, which ignores order and bucket_mb. Unset: 0, or the update rule's default.")
     full_sync_steps: int = Field(0, ge=0, description="gossip: initial steps that average gradients by All-Reduce instead.")
     sync_epochs: float = Field(1.0, ge=0, description="Fully synchronous epochs before sync_every > 1 and low-rank gradient compression apply. Ignored by diloco and by streaming gossip.")
     bucket_mb: int | None = Field(None, ge=1, description="Bucket size in MiB. Unset: 25 (All-Reduce's first: 1); for quantized or hierarchical All-Reduce, 2; for gossip, the whole model.")
@@ -219,14 +219,14 @@ class TrainConfig(_Half):
     workers_per_node: int | None = Field(None, ge=1, description="Overrides torchrun's value, to try multi-node topologies on one machine.")
     simulate: int = Field(0, ge=0, description="Workers to simulate in one process, at most 10,000; 0 uses real workers.")
     # optimizer and schedule
-    optimizer: str = Field("adamw", description="adam, adamw, sgd; decent-dp's accum-adam and accum-adamw; or FILE.py:NAME.")
+    optimizer: str = Field("adamw", description="adam, adamw, sgd; muon (with adamw for embeddings, the output layer and vectors); decent-dp's accum-adam and accum-adamw; or FILE.py:NAME.")
     first_moment: Literal["local", "mixed"] = Field("local", description="gossip with order=atc and second_moment shared or sketched: mixed (for label skew) makes Adam's momentum also follow the peers' updates, and caps each parameter's update RMS at lr.")
     second_moment: Literal["local", "global", "shared", "sketched"] = Field("local", description="adam and adamw with local steps. local: of the worker's gradients. global (deprecated; use correct_noise): estimated for the mean gradient. shared (gossip, allreduce; for label skew): row and column factors averaged with peers. sketched (gossip whose rounds average all workers): estimated from averaged random projections; caps each parameter's update RMS at 2 lr.")
     correct_noise: bool = Field(False, description="gossip with second_moment=local: rescale the gradient norm for Adam and clip_norm to match All-Reduce. Unset: on for gossip in groups without an outer step, with adam, adamw, or sgd and clip_norm; off with a custom strategy, topology or optimizer.")
     lr: float = Field(2e-3, gt=0, description="Peak learning rate.")
     scale_lr: Literal["none", "sqrt", "linear"] = Field("none", description="Scale lr and min_lr with the worker count in gossip, decent-dp, diloco, local SGD and update rules, including initial synchronous steps.")
     weight_decay: float = Field(0.05, ge=0, description="Not applied to norms and biases.")
-    momentum: float = Field(0.9, ge=0, lt=1, description="For sgd.")
+    momentum: float = Field(0.9, ge=0, lt=1, description="For sgd and muon.")
     beta2: float = Field(0.999, gt=0, lt=1, description="Adam's second-moment decay; 0.95 suits short runs and few images per worker.")
     accum_iter: int = Field(8, ge=1, description="accum optimizers: steps per update of the moments.")
     batch_size: int = Field(128, ge=1, description="Global batch size, over all workers.")
@@ -306,8 +306,9 @@ class TrainConfig(_Half):
     @property
     def method_defaults(self) -> dict[str, Any]:
         "The defaults that depend on other keys."
-        defaults = _FORMER_DEFAULTS | {key: TrainConfig.model_fields[key].default for key in ("sync_every", "topology")}
-        defaults |= BASELINE_DEFAULTS.get(self.strategy, {})
+        defaults = _FORMER_DEFAULTS | {key: TrainConfig.model_fields[key].default for key in ("sync_every", "topology", "overlap")}
+        if isinstance(self.method, RuleMethod):
+            defaults |= self.method.rule.defaults
         if isinstance(self.method, PowerSGDMethod):
             defaults["wire_rank"] = METHODS["powersgd"].settings["wire_rank"]
         if isinstance(self.method, DiLoCoMethod):
@@ -381,7 +382,7 @@ class TrainConfig(_Half):
             raise ValueError(f"second_moment {self.second_moment} is for adam and adamw, not for {self.optimizer}; set second_moment=local, or another optimizer")
         if self.correct_noise and self.strategy in ("allreduce", "decent-dp", "diloco"):
             raise ValueError(f"correct_noise is for gossip, not for {self.strategy}; leave it out")
-        if self.correct_noise and (self.second_moment != "local" or self.optimizer in ("accum-adam", "accum-adamw")):
+        if self.correct_noise and (self.second_moment != "local" or self.optimizer in ("muon", "accum-adam", "accum-adamw")):
             raise ValueError("correct_noise is for sgd, adam and adamw with second_moment=local; leave it out, or choose one of these")
         for key, part in (("momentum", "optimizer"), ("label_smoothing", "loss")):
             if part in self.own_parts and not is_own(self.strategy) and getattr(self, key) not in (0, TrainConfig.model_fields[key].default):

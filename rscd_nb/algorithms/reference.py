@@ -24,6 +24,7 @@ from ..distributed.comm.gradient_ranges import GradientRanges
 from ..distributed.compression import Wire, encode_change, group_seed, in_memory_order, lay_out
 from ..distributed.replica.selection import Selection
 from ..distributed.topology import Topology
+from ..models.muon import hidden_weights
 from ..models.optim import SharedAdam
 from ..models.resnet50 import make_optimizer, make_scheduler, no_decay
 
@@ -88,7 +89,9 @@ class Update:
     ):
         refuse(cfg, precision=("fp32",))
         exempt = no_decay(workers[0])
-        self.optimizers = [make_optimizer(list(w.named_parameters()), cfg, exempt, alone) for w in workers]
+        self.optimizers = [
+            make_optimizer(list(w.named_parameters()), cfg, exempt, alone, hidden_weights(w)) for w in workers
+        ]
         self.schedules = [make_scheduler(o, cfg, steps_per_epoch) for o in self.optimizers]
 
     def __call__(self, limit: float = math.inf) -> None:

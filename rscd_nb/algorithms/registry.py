@@ -6,24 +6,19 @@
 __all__ = ['STRATEGIES', 'find_strategy', 'check_strategy', 'make_parallel']
 
 # %% ../../nbs/algorithms/registry.ipynb #758be059
+from pkgutil import resolve_name
+
 from torch import nn
 
 from .allreduce import AllReduce
 from .baselines.dpsgd import DPSGD
-from .baselines.eager_diloco import EagerDiLoCo
-from .baselines.exact_diffusion import ExactDiffusion
-from .baselines.gradient_tracking import GradientTracking
-from .baselines.noloco import NoLoCo
-from .baselines.push_sum import PushSum
-from .baselines.qgm import QuasiGlobalMomentum
-from .baselines.relay_sgd import RelaySGD
 from .decentdp import DecentDP
 from .diloco import DiLoCo
 from .gossip import Gossip
 from .rule_strategy import RuleParallel
 from .strategy import Parallel
 from .update_rule import UpdateRule
-from ..base.method_types import AllReduceMethod, GossipMethod
+from ..base.method_types import RULES, AllReduceMethod, GossipMethod, StreamMethod
 from ..config import TrainConfig
 from ..core import UserError, find, is_own
 from ..custom.parts import bind_params, check_params, with_params
@@ -41,13 +36,7 @@ STRATEGIES: dict[str, type[Parallel]] = {
     "diloco": DiLoCo,
 }
 _RULES: dict[str, type[UpdateRule]] = {
-    "qgm": QuasiGlobalMomentum,
-    "gradient-tracking": GradientTracking,
-    "exact-diffusion": ExactDiffusion,
-    "push-sum": PushSum,
-    "relay-sgd": RelaySGD,
-    "noloco": NoLoCo,
-    "eager-diloco": EagerDiLoCo,
+    strategy: resolve_name(f"rscd_nb.algorithms.baselines.{rule.source}") for strategy, rule in RULES.items()
 }
 
 # %% ../../nbs/algorithms/registry.ipynb #e2f61e79
@@ -96,7 +85,7 @@ def check_unused_keys(cfg: TrainConfig) -> None:
 
 def strategy_for(cfg: TrainConfig, world_size: int, workers_per_node: int) -> type[Parallel]:
     "`strategy_of`, except that gossip on a general graph is the update rule D-PSGD."
-    if cfg.strategy != "gossip":
+    if not isinstance(cfg.method, GossipMethod | StreamMethod):
         return strategy_of(cfg)
     is_general = cfg.topology in GRAPHS.keys() - TOPOLOGIES.keys()
     if is_own(cfg.topology) and cfg.between == "workers":

@@ -45,6 +45,7 @@ from rscd_nb.distributed.wrapper.buffer_broadcast import (
 )
 from ..distributed.wrapper.buffers import measure_statistics, running_norms
 from ..models.loss import Criterion, cross_entropy_of
+from ..models.muon import hidden_weights
 from ..models.probes import copy_of
 from ..models.resnet50 import make_optimizer, make_scheduler, no_decay
 
@@ -165,7 +166,7 @@ class Parallel:
 
     def new_optimizer(self, named: list[tuple[str, Tensor]]) -> Optimizer:
         "Create the configured optimizer for named parameters: all of the model's, or a bucket's."
-        return make_optimizer(named, self.cfg, self._exempt, self.num_independent_steps)
+        return make_optimizer(named, self.cfg, self._exempt, self.num_independent_steps, hidden_weights(self.model))
 
     def new_scheduler(self, optimizer: Optimizer) -> LRScheduler:
         "Create the configured learning rate scheduler."

@@ -110,7 +110,14 @@ def _number_inputs(pairs: Sequence[tuple[Factors, Run]]) -> None:
         factors["inputs"] = ", ".join(changed)
 
 # %% ../../nbs/analysis/factors.ipynb #5bb63cf8
-OPTIMIZERS = {"adam": "Adam", "adamw": "AdamW", "sgd": "SGD", "accum-adam": "AccumAdam", "accum-adamw": "AccumAdamW"}
+OPTIMIZERS = {
+    "adam": "Adam",
+    "adamw": "AdamW",
+    "sgd": "SGD",
+    "muon": "Muon",
+    "accum-adam": "AccumAdam",
+    "accum-adamw": "AccumAdamW",
+}
 
 
 def value_text(key: str, value: Any) -> str:

@@ -8,7 +8,7 @@ __all__ = []
 # %% ../../nbs/base/method_types.ipynb #86a3ae70
 from collections.abc import Mapping
 from dataclasses import dataclass, fields
-from typing import Any, ClassVar
+from typing import Any, ClassVar, NamedTuple
 
 # %% ../../nbs/base/method_types.ipynb #1b4c1d88
 @dataclass(frozen=True, kw_only=True)
@@ -157,17 +157,45 @@ class DiLoCoStreamMethod(Method):
     name, family, streams = "Streaming DiLoCo", "diloco", True
 
 # %% ../../nbs/base/method_types.ipynb #5c6d394d
-RULE_NAMES = {  # by strategy
-    "qgm": "quasi-global momentum",
-    "gradient-tracking": "gradient tracking",
-    "exact-diffusion": "exact diffusion",
-    "push-sum": "push-sum",
-    "relay-sgd": "RelaySGD",
-    "noloco": "NoLoCo",
-    "eager-diloco": "eager DiLoCo",
+class Rule(NamedTuple):
+    "A built-in update rule, as far as it is known without importing torch."
+
+    name: str
+    source: str  # MODULE:CLASS in `rscd_nb.algorithms.baselines`
+    colours: tuple[str, ...] = ()  # its own, then shades for its variants; empty: those of custom strategies
+    defaults: Mapping[str, Any] = {}  # of training keys
+    has_peers: bool = True  # False if it averages over all workers, whatever the topology
+
+
+RULES = {  # by strategy
+    "qgm": Rule("quasi-global momentum", "qgm:QuasiGlobalMomentum", ("#AA4499", "#D08FC5")),
+    "gradient-tracking": Rule("gradient tracking", "gradient_tracking:GradientTracking", ("#117733", "#5FAF7A")),
+    "exact-diffusion": Rule("exact diffusion", "exact_diffusion:ExactDiffusion", ("#999933", "#C2C270")),
+    "push-sum": Rule("push-sum", "push_sum:PushSum", ("#CC6677", "#E3A5AF")),
+    "relay-sgd": Rule("RelaySGD", "relay_sgd:RelaySGD", ("#44AA99", "#2A6E62")),
+    "noloco": Rule(
+        "NoLoCo",
+        "noloco:NoLoCo",
+        ("#6A3D9A", "#A98BC9"),
+        {"sync_every": 50, "outer_lr": 0.7, "outer_momentum": 0.5, "topology": "random-matching"},
+    ),
+    "eager-diloco": Rule(
+        "eager DiLoCo",
+        "eager_diloco:EagerDiLoCo",
+        ("#B15928", "#D9996F"),
+        {"sync_every": 30, "outer_lr": 0.4, "outer_momentum": 0.9, "topology": "static-ring"},
+        has_peers=False,
+    ),
+    "overlapped-diloco": Rule(
+        "overlapped Streaming DiLoCo",
+        "overlapped_diloco:OverlappedDiLoCo",
+        ("#A0356F", "#CF86AE"),
+        {"sync_every": 30, "overlap": 2, "outer_lr": 0.4, "outer_momentum": 0.9, "topology": "complete"},
+        has_peers=False,
+    ),
 }
 
-
+# %% ../../nbs/base/method_types.ipynb #92e8b10c
 @dataclass(frozen=True, kw_only=True)
 class RuleMethod(Method):
     "A built-in update rule."
@@ -176,8 +204,12 @@ class RuleMethod(Method):
     topology: str = "one-peer-exp"
 
     @property
+    def rule(self) -> Rule:
+        return RULES[self.strategy]
+
+    @property
     def name(self) -> str:
-        return RULE_NAMES[self.strategy]
+        return self.rule.name
 
     @property
     def family(self) -> str:
@@ -191,10 +223,11 @@ class OuterRuleMethod(RuleMethod):
     wire: str = "fp32"
     sync_every: int = 1
     fragments: int = 1
+    overlap: int = 0
     outer_lr: float | None = None
     outer_momentum: float | None = None
 
-
+# %% ../../nbs/base/method_types.ipynb #79eb8beb
 @dataclass(frozen=True, kw_only=True)
 class CustomMethod(Method):
     strategy: str  # FILE.py:CLASS
@@ -222,10 +255,10 @@ def _type_of(keys: Mapping[str, Any]) -> type[Method]:
             return DiLoCoStreamMethod if every == "auto" else DiLoCoMethod
         case "decent-dp":
             return DecentDPMethod
-        case "noloco" | "eager-diloco":
-            return OuterRuleMethod
-        case strategy:
-            return RuleMethod if strategy in RULE_NAMES else CustomMethod
+        case strategy if strategy in RULES:
+            return OuterRuleMethod if "outer_lr" in RULES[strategy].defaults else RuleMethod
+        case _:
+            return CustomMethod
 
 
 def method_of(keys: Mapping[str, Any]) -> Method:

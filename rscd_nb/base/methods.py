@@ -11,7 +11,7 @@ import re
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 
-from .method_types import RULE_NAMES, DDPMethod, DiLoCoMethod, method_of
+from .method_types import RULES, DDPMethod, DiLoCoMethod, RuleMethod, method_of
 
 # %% ../../nbs/base/methods.ipynb #e566cda9
 class MethodSpec(NamedTuple):
@@ -110,20 +110,7 @@ def own_name(
     return name.rpartition(":")[2]
 
 # %% ../../nbs/base/methods.ipynb #f9017e9c
-_RULE_COLOURS = {
-    "qgm": ("#AA4499", "#D08FC5"),
-    "gradient-tracking": ("#117733", "#5FAF7A"),
-    "exact-diffusion": ("#999933", "#C2C270"),
-    "push-sum": ("#CC6677", "#E3A5AF"),
-    "relay-sgd": ("#44AA99", "#2A6E62"),
-    "noloco": ("#6A3D9A", "#A98BC9"),
-    "eager-diloco": ("#B15928", "#D9996F"),
-}
-BASELINES = {strategy: Look(name, _RULE_COLOURS.get(strategy, OWN_COLOURS)) for strategy, name in RULE_NAMES.items()}  # the built-in update rules
-BASELINE_DEFAULTS = {  # of the rules with an outer step, after their papers; eager DiLoCo's topology carries no weights
-    "noloco": {"sync_every": 50, "outer_lr": 0.7, "outer_momentum": 0.5, "topology": "random-matching"},
-    "eager-diloco": {"sync_every": 30, "outer_lr": 0.4, "outer_momentum": 0.9, "topology": "static-ring"},
-}
+BASELINES = {strategy: Look(rule.name, rule.colours or OWN_COLOURS) for strategy, rule in RULES.items()}
 LOOKS.update(BASELINES)
 
 # %% ../../nbs/base/methods.ipynb #ec19844a
@@ -158,7 +145,9 @@ def words_of(
     if strategy == "allreduce" and rule.get("between") == "machines":
         return [f"{strategy_key('ddp-machines')} {rule['wire']}", *_details(rule | {"between": "workers"})]
     names = [_kind(strategy, own_name(rule["wire"]), rule["wire_rank"], every)]
-    names += [own_name(rule["topology"])] * (strategy not in ("allreduce", "diloco", "eager-diloco") and rule["topology"] != "one-peer-exp")
+    has_peers = method.rule.has_peers if isinstance(method, RuleMethod) else strategy not in ("allreduce", "diloco")
+    if has_peers and rule["topology"] != "one-peer-exp":
+        names.append(own_name(rule["topology"]))
     names += [f"every {every}"] * (every != 1 and not (names[0].startswith("local SGD") or strategy == "diloco"))
     return names + _details(rule)
 
@@ -209,6 +198,7 @@ def _details(rule: dict) -> list[str]:
 
 # %% ../../nbs/base/methods.ipynb #0eccc94a
 _METHODS = {  # how a key or label names a method -> its entry in LOOKS; the first match counts
+    **{re.escape(look.label): name for name, look in BASELINES.items()},
     "DDP by machines|[Hh]ierarchical All-Reduce": "ddp-machines",
     "DDP inside machines|All-Reduce within machines": "inside",
     "(?:DDP with )?PowerSGD": "powersgd",
@@ -218,7 +208,6 @@ _METHODS = {  # how a key or label names a method -> its entry in LOOKS; the fir
     "decent-dp(?:'s rule)?": "decent-dp",
     "GossipDataParallel|[Gg]ossip": "gossip",
     "compute only": "none",
-    **{look.label: name for name, look in BASELINES.items()},
 }
 _METHOD = re.compile(rf"\b(?:{'|'.join(f'({names})' for names in _METHODS)})\b")
 _SETTINGS = {  # in a key -> for a reader

@@ -300,7 +300,7 @@ def _rule(job: Job, topology: Topology) -> Iterator[list[Event]]:
         yield events
 
 
-def _eager_diloco(job: Job) -> Iterator[list[Event]]:
+def _eager_diloco(job: Job, _: Topology) -> Iterator[list[Event]]:
     every, wire, fragments = job.cfg.sync_every, job.cfg.wire, job.cfg.fragments
     sizes = {tuple(range(job.workers)): round(job.shapes.parameters * STREAM_BITS[wire] / 8 / fragments)}
     for step in count(1):
@@ -309,6 +309,9 @@ def _eager_diloco(job: Job) -> Iterator[list[Event]]:
             events += [Event(1.0, f"call {number}", age=every)] * (step > every)
             events += rule_call(1.0, f"call {number}", "average" if wire == "fp32" else "gather", sizes)
         yield events
+
+
+_RULE_PLANS = dict.fromkeys(_RULE_CALLS, _rule) | {"eager-diloco": _eager_diloco}
 
 # %% ../../nbs/clock/plans.ipynb #8d72ccaa
 def _batchnorm(job: Job) -> list[Event]:
@@ -342,7 +345,9 @@ def completed(pattern: Pattern, job: Job) -> Pattern:
 
 # %% ../../nbs/clock/plans.ipynb #3180c980
 def is_built_in(cfg: TrainConfig) -> bool:
-    "Whether a configuration determines its communication."
+    "Whether a configuration has a plan. The other methods are timed from their recorded messages."
+    if isinstance(cfg.method, RuleMethod) and cfg.strategy not in _RULE_PLANS:
+        return False
     return not any(map(is_own, (cfg.strategy, cfg.wire, cfg.topology)))
 
 
@@ -358,10 +363,8 @@ def between_replicas(job: Job, steps: int, bits: float | None = None) -> Pattern
     topology = make_topology(name, replicas, job.per_node if cfg.between == "workers" else 1)
     if isinstance(cfg.method, DDPMethod):
         events = _allreduce(job)
-    elif cfg.strategy == "eager-diloco":
-        events = _eager_diloco(job)
     elif isinstance(cfg.method, RuleMethod) or topology.weights:
-        events = _rule(job, topology)
+        events = _RULE_PLANS[cfg.strategy](job, topology)
     else:
         events = (_stream if cfg.streams else _gossip)(job, topology, bits or STREAM_BITS[cfg.wire])
     period = cfg.sync_every * len(topology.rounds)

@@ -25,6 +25,7 @@ from ..custom.parts import with_params
 from .custom import custom_optimizer
 from .gpt import GPT
 from .model import cifar_resnet, construct, narrow_resnet, resnet9
+from .muon import MuonWithAdamW
 from .optim import adam_variant, fill_momentum, lr_scale
 from .probes import channels_last_if_safe
 
@@ -91,6 +92,7 @@ def make_optimizer(
     cfg: TrainConfig,
     exempt: frozenset[str],  # names of the parameters without weight decay
     alone: int = 1,  # number of replicas that step independently; 1 for All-Reduce
+    hidden: frozenset[str] = frozenset(),  # names of the weights that Muon takes
 ) -> Optimizer:
     "Create `cfg.optimizer`, with one parameter group with weight decay and one without."
     decayed = [p for name, p in named if name not in exempt]
@@ -103,6 +105,8 @@ def make_optimizer(
         return custom_optimizer(groups, cfg, lr)
     if variant := adam_variant(groups, {p: name for name, p in named}, cfg, lr, betas, alone):
         return variant
+    if cfg.optimizer == "muon":
+        return MuonWithAdamW(groups, {p for name, p in named if name in hidden}, lr, cfg.momentum, betas)
     if cfg.optimizer == "sgd":
         sgd = SGD(groups, lr=lr, momentum=cfg.momentum, nesterov=cfg.momentum > 0, fused=True)
         sgd.register_step_pre_hook(fill_momentum)  # for parameters whose first gradient comes late

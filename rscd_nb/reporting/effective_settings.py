@@ -22,7 +22,7 @@ def _ignored(row: Row, same_strategy: Sequence[Row]) -> set[str]:
     keys = {*factors["unused"], *(key for key in factors if key.startswith("params.") and factors[key] is None)}
     keys |= method.unused
     if not isinstance(method, CustomMethod) and method.family != "qgm":  # which has its own momentum
-        keys.add("beta2" if factors["optimizer"] == "sgd" else "momentum")
+        keys |= {"sgd": {"beta2"}, "muon": set()}.get(factors["optimizer"], {"momentum"})
     if row.all_runs[0].record.get("update_rule") and not isinstance(method, GossipMethod):
         defaults = {key: TrainConfig.model_fields[key].default for key in _ENGINE_KEYS}
         keys |= {key for key in defaults if all(other.factors[key] == defaults[key] for other in same_strategy)}

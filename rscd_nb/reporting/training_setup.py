@@ -108,6 +108,9 @@ def _optimizer(rows: Sequence[Row]) -> str:
         return "SGD without momentum"
     if name == "sgd":
         return f"SGD (Nesterov momentum {either(rows, 'momentum')})"
+    if name == "muon":
+        adamw = f"AdamW (β₁ = 0.9, β₂ = {either(rows, 'beta2')})"
+        return f"Muon (Nesterov momentum {either(rows, 'momentum')}) for the hidden layers and {adamw} for the rest"
     mean = f"; its moments are updated with the mean of {either(rows, 'accum_iter')} gradients" * ("accum" in name)
     return f"{either(rows, 'optimizer')} (β₁ = 0.9, β₂ = {either(rows, 'beta2')}{mean})"
 

@@ -6,6 +6,7 @@
 __all__ = []
 
 # %% ../../nbs/reporting/update_rules.ipynb #1391efc2
+import inspect
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import repeat
@@ -14,6 +15,7 @@ import matplotlib.pyplot as plt
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
+from ..algorithms.registry import find_strategy
 from ..analysis.factors import Row
 from ..analysis.figures import figure_text
 from ..analysis.number_format import counted, listed, plain
@@ -27,6 +29,7 @@ from rscd_nb.base.method_types import (
     GossipMethod,
     LocalSGDMethod,
     PowerSGDMethod,
+    RuleMethod,
     StreamMethod,
     method_of,
 )
@@ -35,7 +38,7 @@ from ..config import TrainConfig
 from ..core import UserError, is_own
 from ..distributed.topology import Topology, draw_rounds, make_topology
 from .blocks import PAGE_WIDTH, Block, Plot, paragraph
-from .custom_parts import part_blocks, part_of
+from .custom_parts import as_markdown, part_blocks, part_of
 from .references import cite, references_in
 from .run_set import RunSet, about, either
 
@@ -136,6 +139,12 @@ RULES = {  # by name: what the method does, and its formula
         r"d_i = \frac{1}{n} (\Delta_i + \sum_{j \neq i} \Delta_j^-), \quad m_i \leftarrow \beta m_i + d_i, "
         r"\quad \phi_i \leftarrow \phi_i - \eta (d_i + \beta m_i)",
     ),
+    "Overlapped Streaming DiLoCo": (
+        "lets each worker take steps on its own, and sends one fragment of the model in each step while training "
+        r"continues. The fragment's mean change moves the shared weights $x$ by an outer optimizer with learning rate "
+        r"$\eta$ and Nesterov momentum $\beta$. A worker keeps the share $\alpha$ of its own weights, by default half.",
+        _OUTER_STEP + r", \quad x_i \leftarrow \alpha x_i + (1 - \alpha) x",
+    ),
 }
 
 
@@ -157,6 +166,7 @@ REFERENCES = {  # by name in RULES: the relation to a paper, and its number on a
     "RelaySGD": ("", "2110.04175"),
     "NoLoCo": ("", "2506.10911"),
     "Eager DiLoCo": ("", "2502.12996"),
+    "Overlapped Streaming DiLoCo": ("", "2501.18512"),
 }
 
 
@@ -413,6 +423,12 @@ def _names_text(rows: Sequence[Row]) -> str:
     return f"In tables and figures, it {also}appears as {listed(names)}." * bool(names)
 
 
+def _docstring_text(rows: Sequence[Row], method: RuleMethod) -> str:
+    "A built-in update rule as its class describes it, and the values of its options."
+    docstring = inspect.getdoc(find_strategy(method.strategy)) or ""
+    return paragraph(f"**{_rule_used(rows[0])}.** {as_markdown(docstring)}", _options_text(rows), _names_text(rows))
+
+
 def _rule_text(rows: Sequence[Row]) -> str:
     name = _rule_used(rows[0])
     relation, paper = REFERENCES[name]
@@ -435,12 +451,14 @@ def methods_section(report: RunSet) -> Iterator[Block]:
     )
     for rows in grouped(report.all_rows, _rule_used):
         name = _rule_used(rows[0])
-        if name not in RULES:
+        if name in RULES:
+            yield _rule_text(rows)
+            yield f"$$\n{RULES[name][1]}\n$$"
+        elif isinstance(method := method_of(rows[0].factors), RuleMethod):
+            yield _docstring_text(rows, method)
+        else:
             yield from part_blocks(rows, "strategy", "strategy")
             yield paragraph(_configured_text(rows), _names_text(rows))
-            continue
-        yield _rule_text(rows)
-        yield f"$$\n{RULES[name][1]}\n$$"
     yield from part_blocks(report.all_rows, "wire", "compression")
     if rows := [row for row in report.all_rows if has_topology(row)]:
         yield from _topology_blocks(rows)

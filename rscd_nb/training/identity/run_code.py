@@ -22,6 +22,7 @@ from typing import Any
 from loguru import logger
 
 from ...base.files import project_folder
+from ...base.method_types import RULES
 from ...base.records import packed_run
 from ...base.run_files import ignoring_damage, read_record, read_run_state
 from ...base.storage import exists, glob, is_file, retry
@@ -59,7 +60,8 @@ def _imports(module: str, source: str) -> list[str]:
 
 def training_sources(read: Callable[[str], str] = running_source) -> dict[str, str]:
     "The text of each module that training imports."
-    sources, wanted = {}, list(CHAPTERS)
+    rules = [f"algorithms.baselines.{rule.source.partition(':')[0]}" for rule in RULES.values()]  # imported by name
+    sources, wanted = {}, [*CHAPTERS, *rules]
     for module in wanted:
         if module not in sources:
             sources[module] = read(module)
