@@ -358,6 +358,7 @@ website:
           - study/equal_traffic.ipynb
           - study/traffic_figure.ipynb
           - study/traffic_search.ipynb
+          - study/small_tasks.ipynb
           - study/traffic_gpt.ipynb
           - study/time_tables.ipynb
           - study/stream_tables.ipynb

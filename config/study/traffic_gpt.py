@@ -7,7 +7,7 @@ from itertools import islice, product
 from pathlib import Path
 
 import torch
-from small_tasks import CONTEXT, TASKS, append, stored
+from rscd_nb.study.small_tasks import CONTEXT, TASKS, append, stored
 from tqdm import tqdm
 from traffic_arms import Arm, Keys
 from traffic_tuning import SEEDS, TUNING_SEED, finalists, search, widen
