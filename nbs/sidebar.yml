@@ -10,6 +10,7 @@ website:
           - distributed/engine.ipynb
           - training/train.ipynb
           - experiments/train.ipynb
+          - experiments/equal_traffic.ipynb
           - analysis/method.ipynb
           - analysis/results.ipynb
           - analysis/appendix.ipynb
@@ -359,6 +360,7 @@ website:
           - study/traffic_figure.ipynb
           - study/traffic_search.ipynb
           - study/small_tasks.ipynb
+          - study/tuning.ipynb
           - study/traffic_gpt.ipynb
           - study/time_tables.ipynb
           - study/stream_tables.ipynb

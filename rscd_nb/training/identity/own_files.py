@@ -89,7 +89,15 @@ _UPGRADES = {  # config/study/small_images.py of release 0.4.0 builds the same m
 }
 
 
+_MOVED = {  # by SHA-256, config/study/overlapped_diloco.py of release 0.10.0, whose code is now in the package
+    "cc55e68b16a8e3618f0c50fdfd151c2aaa517174d1a3960c0cec7bacab0eee6b": (
+        b"from rscd_nb.algorithms.baselines.overlapped_diloco import OverlappedDiLoCo as OverlappedDiLoCo"
+    ),
+}
+
+
 def _parsed(source: bytes) -> ast.Module:
+    source = _MOVED.get(hashlib.sha256(source).hexdigest(), source)
     for old, new in _UPGRADES.items():
         source = source.replace(old, new)
     return ast.parse(source)
