@@ -88,7 +88,7 @@ def random_graph(n, per_node, seed=0):
 
 
 RULES = ("gossip", "qgm", "gradient-tracking", "exact-diffusion", "push-sum", "relay-sgd", f"{__file__}:Everything")
-RULES += ("noloco", "eager-diloco", "eager-diloco", f"{__file__}:InFlight")
+RULES += ("noloco", "eager-diloco", "eager-diloco", f"{__file__}:InFlight", "overlapped-diloco")
 SUMMED = (RULES[6], "eager-diloco")  # an all-reduce adds in its own order
 GRAPHS = ("static-ring", "torus", "star", "binary-tree", "directed-exp", *[f"{__file__}:random_graph"] * 10)
 
@@ -98,7 +98,7 @@ def draw(seed):
     rng, rule = np.random.default_rng(seed), RULES[seed % len(RULES)]
     choices = dict(optimizer=("sgd", "adamw"), order=("awc", "atc"), accumulate=(1, 2), clip_norm=(None, 0.5))
     choices["topology"] = GRAPHS + ("one-peer-exp", "complete") * (rule != "gossip")
-    if rule in ("noloco", "eager-diloco"):
+    if rule in ("noloco", "eager-diloco", "overlapped-diloco"):
         choices |= dict(sync_every=(2,), wire=("fp32",) if seed % 2 else ("int4", "int2"))
     for _ in range(1000):
         keys = {key: values[rng.integers(len(values))] for key, values in choices.items()}
@@ -115,7 +115,8 @@ def build(keys, device):
     set_device(device)
     rank, size = dist.get_rank(), dist.get_world_size()
     torch.manual_seed(0)
-    model = nn.Sequential(nn.Conv2d(3, 4, 3), nn.Tanh(), nn.Flatten(), nn.Linear(144, 3))
+    hidden = [nn.Conv2d(4, 4, 3, padding=1)] if keys.get("optimizer") == "muon" else []
+    model = nn.Sequential(nn.Conv2d(3, 4, 3), nn.Tanh(), *hidden, nn.Flatten(), nn.Linear(144, 3))
     cfg = TrainConfig(lr=0.02, crop=8, simulate=WORKERS * (size == 1)).model_copy(update=keys)
     seed_all(worker_seed(cfg.seed, rank))
     return make_workers(model.to(memory_format=torch.channels_last), cfg, 2, World(rank, size, rank, size, device))

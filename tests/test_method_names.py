@@ -6,6 +6,7 @@ from invented_runs import invent, write
 
 from rscd_nb.algorithms.registry import check_unused_keys
 from rscd_nb.analysis.row_styles import row_styles
+from rscd_nb.base.method_types import RULES
 from rscd_nb.base.methods import LOOKS
 from rscd_nb.config import Config, DataConfig, TrainConfig
 from rscd_nb.core import UserError
@@ -17,6 +18,7 @@ NAMED = {
     "local SGD": dict(strategy="diloco", sync_every=8, outer_lr=1, outer_momentum=0),
     "DiLoCo": dict(strategy="diloco", sync_every=8),
     "Streaming DiLoCo": dict(strategy="diloco", sync_every=8, fragments=4, overlap=1),
+    "overlapped Streaming DiLoCo": dict(strategy="overlapped-diloco"),
     "DDP": dict(strategy="mine.py:DDP"),
 }
 
@@ -49,7 +51,7 @@ def test_ignored_key_is_refused_unless_the_run_has_begun(tmp_path, settings, why
         plan(cfg, 2, 2, trained_on="a digest")
 
 
-@pytest.mark.parametrize("strategy", ["allreduce", "gossip", "diloco", "decent-dp", "noloco", "eager-diloco"])
+@pytest.mark.parametrize("strategy", ["allreduce", "gossip", "diloco", "decent-dp", *RULES])
 def test_configuration_of_a_run_folder_is_accepted(strategy):
     written = TrainConfig(strategy=strategy).model_dump(exclude_none=True)
     check_unused_keys(cfg := TrainConfig(**written))

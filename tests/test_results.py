@@ -15,26 +15,26 @@ from rscd_nb.clock.cluster import TCP_PAYLOAD
 from rscd_nb.clock.plans import counted_bits, is_built_in, plan
 from rscd_nb.distributed.streaming.auto_schedule import Conditions, choose_schedule
 from rscd_nb.study.equal_traffic import (
+    BASELINES,
     BLOCKING,
     BUDGETS,
     EAGER,
     FIXED_STEP,
     FP32_NOLOCO,
-    FREE,
     NOLOCO,
     ONE_INTERVAL,
-    OPPONENTS,
     OVERLAPPED,
     SHORTENED,
     SPARSE,
     TWO_BITS,
+    UNLIMITED,
     arm_of,
     budgets_in,
-    charges,
     lead_over_control,
     one_machine,
     scored_trainings,
     seconds_in,
+    timings,
     top1_in,
     traffic_scores,
 )
@@ -184,16 +184,16 @@ def top1_of(setting: str) -> pd.DataFrame:
 
 
 def leads(setting: str, method: str) -> dict[str, int]:
-    """The sign of a method's lead in accuracy over each opponent."""
+    """The sign of a method's lead in accuracy over each baseline."""
     top1 = top1_of(setting)
-    return {label: sign(top1[method] - top1[label]) for label in OPPONENTS.values() if label in top1}
+    return {label: sign(top1[method] - top1[label]) for label in BASELINES.values() if label in top1}
 
 
 def test_every_method_with_test_scores_has_a_row():
     assert [seeds[0].record["arm"] for seeds in scored_trainings(runs()) if not arm_of(seeds[0])[1]] == []
 
 
-def test_no_opponent_has_less_tuning_than_gossip_and_all_have_three_seeds():
+def test_no_baseline_has_less_tuning_than_gossip_and_all_have_three_seeds():
     trials = tuning_runs(runs()).query("setting != ''").groupby(["method", "setting"]).size()
     assert trials.drop(STREAM).min() == trials[STREAM].max()
     assert {*traffic().groupby(["setting", "method", "machines", "seconds"]).size()} == {3}
@@ -209,9 +209,9 @@ def test_the_clock_plans_the_messages_that_each_run_sent():
         assert 0.99 * sent <= planned <= 1.001 * sent, run.record["arm"]  # a plan has no padding
 
 
-def test_every_method_is_charged_about_its_budget():
+def test_every_method_is_timed_with_about_its_budget():
     allowed = {setting.name: budget(setting.mbit) for setting in BUDGETS.values()}
-    for row in charges(runs()).query("method != @FP32_NOLOCO").to_dict("records"):
+    for row in timings(runs()).query("method != @FP32_NOLOCO").to_dict("records"):
         is_half = (row["setting"], row["method"]) == (BUDGETS["eight_fast"].name, STREAM)
         assert 0.6 < row["bits"] * (2 if is_half else 1) / allowed[row["setting"]] < 1.1, row
 
@@ -223,10 +223,10 @@ def test_gossip_at_a_gigabit_has_the_schedule_that_auto_chooses():
     assert {(rule["sync_every"], rule["overlap"], rule["wire"]) for rule in rules} == {chosen[:3]}
 
 
-def test_only_one_opponent_has_a_fixed_overlap():
+def test_only_one_baseline_has_a_fixed_overlap():
     trials = tuning_runs(runs())
     best = trials.loc[trials.groupby(["setting", "method"])["loss"].idxmin()]
-    overlapping = best[best["method"].isin(OPPONENTS.values()) & (best["overlap"] > 0)]
+    overlapping = best[best["method"].isin(BASELINES.values()) & (best["overlap"] > 0)]
     assert [*zip(overlapping["method"], overlapping["overlap"])] == [(OVERLAPPED, 2)] * len(BUDGETS)
 
 
@@ -242,7 +242,7 @@ def test_eight_machines_stay_within_their_budget():
             assert (0 if method == SHORTENED else least) < share < most, run.record["arm"]  # it tunes its interval
 
 
-def test_rounding_favors_the_opponents_on_two_machines():
+def test_rounding_favors_the_baselines_on_two_machines():
     shares = pd.DataFrame((run.rule["strategy"], bits_sent(run) / budget(SLOW)) for run in runs_of("two_slow"))
     least, most = shares.groupby(0)[1].min(), shares.groupby(0)[1].max()
     assert 0.9 < least["gossip"] <= most["gossip"] < 1 < least["diloco"] <= most["diloco"] < 1.1
@@ -260,31 +260,31 @@ def test_only_the_winners_were_repeated_with_reduce_scatter():
     }
 
 
-def test_streaming_gossip_finishes_before_every_opponent_that_blocks_for_as_many_steps():
+def test_streaming_gossip_finishes_before_every_baseline_that_blocks_for_as_many_steps():
     for setting in budgets_in(traffic()):
         seconds = seconds_in(traffic(), setting)
-        blocking = seconds.filter({*OPPONENTS.values()} - {OVERLAPPED, EAGER, SHORTENED})
+        blocking = seconds.filter({*BASELINES.values()} - {OVERLAPPED, EAGER, SHORTENED})
         assert seconds[STREAM] < 0.9 * blocking.min(), setting
 
 
-def test_three_opponents_take_about_gossips_time():
+def test_three_baselines_take_about_gossips_time():
     seconds = seconds_in(traffic(), BUDGETS["eight_slow"])
     assert (abs(seconds[[OVERLAPPED, EAGER, SHORTENED]] / seconds[STREAM] - 1) < 0.05).all()
     assert seconds[OVERLAPPED] < seconds[STREAM]
 
 
 def test_with_a_straggler_gossip_is_a_little_slower_than_overlapped_streaming_diloco():
-    delayed = charges(runs()).set_index(["setting", "method"]).loc[BUDGETS["eight_slow"].name, "delayed"]
+    delayed = timings(runs()).set_index(["setting", "method"]).loc[BUDGETS["eight_slow"].name, "delayed"]
     assert 1 < delayed[STREAM] / delayed[OVERLAPPED] < 1.1
 
 
 def test_gossip_trails_allreduce_on_eight_slow_machines():
     top1 = top1_of("eight_slow")
-    assert sign(top1[STREAM] - top1[FREE]) == -1
+    assert sign(top1[STREAM] - top1[UNLIMITED]) == -1
 
 
-def test_blocking_streaming_diloco_is_the_most_accurate_opponent_on_eight_slow_machines():
-    assert top1_of("eight_slow").mean().filter(OPPONENTS.values()).idxmax() == BLOCKING
+def test_blocking_streaming_diloco_is_the_most_accurate_baseline_on_eight_slow_machines():
+    assert top1_of("eight_slow").mean().filter(BASELINES.values()).idxmax() == BLOCKING
 
 
 def test_three_seeds_resolve_one_to_two_points_on_eight_slow_machines():
@@ -312,14 +312,14 @@ def test_quantization_does_not_explain_nolocos_deficit():
 
 
 def test_gossip_finishes_between_the_two_streaming_dilocos_on_eight_fast_machines():
-    seconds = seconds_in(traffic(), BUDGETS["eight_fast"]).filter([STREAM, *OPPONENTS.values()])
+    seconds = seconds_in(traffic(), BUDGETS["eight_fast"]).filter([STREAM, *BASELINES.values()])
     assert [*seconds.nsmallest(3).index] == [OVERLAPPED, STREAM, BLOCKING]
     assert seconds[STREAM] < 1.05 * seconds[OVERLAPPED]
 
 
 def test_what_three_seeds_resolve_on_eight_fast_machines():
     top1 = top1_of("eight_fast")
-    assert {*leads("eight_fast", STREAM).values(), sign(top1[STREAM] - top1[FREE])} == {0}
+    assert {*leads("eight_fast", STREAM).values(), sign(top1[STREAM] - top1[UNLIMITED])} == {0}
     for label in (POWERSGD, LOCAL, DILOCO):
         assert sign(top1[label] - top1[TWO_BITS]) == 1, label
 
@@ -328,14 +328,14 @@ def test_three_seeds_resolve_nothing_on_two_machines():
     assert {*leads("two_slow", STREAM).values(), *leads("two_slow", SPARSE).values()} == {0}
 
 
-def test_on_two_machines_only_the_overlapped_opponent_finishes_before_one_machine():
+def test_on_two_machines_only_the_overlapped_baseline_finishes_before_one_machine():
     seconds = seconds_in(traffic(), BUDGETS["two_slow"])
-    assert seconds.filter(OPPONENTS.values()).drop(OVERLAPPED).min() > max(one_machine(traffic()))
+    assert seconds.filter(BASELINES.values()).drop(OVERLAPPED).min() > max(one_machine(traffic()))
     assert 0.95 < seconds[OVERLAPPED] / seconds[STREAM] < 1
 
 
-def test_the_gpts_opponents_have_more_tuning_and_about_equal_traffic():
-    table = gpt_runs(RECORDS).query("method != @FREE")
+def test_the_gpts_baselines_have_more_tuning_and_about_equal_traffic():
+    table = gpt_runs(RECORDS).query("method != @UNLIMITED")
     counts = table.groupby(["method", "is_final"]).size().unstack()
     assert {*counts[True]} == {3} and counts[False].drop(STREAM).min() > counts[False][STREAM] == 12
     assert gpt_runs(RECORDS)["python"].nunique() == 1, "each version of Python has another text"
@@ -346,7 +346,7 @@ def test_the_gpts_opponents_have_more_tuning_and_about_equal_traffic():
 def test_what_three_seeds_resolve_with_the_gpt():
     losses = gpt_losses(gpt_runs(RECORDS))
     signs = {label: sign(losses[STREAM] - losses[label]) for label in losses.drop(columns=STREAM)}
-    assert signs == {FREE: 1, BLOCKING: 0, OVERLAPPED: 0}
+    assert signs == {UNLIMITED: 1, BLOCKING: 0, OVERLAPPED: 0}
 
 
 # Non-IID data

@@ -14,16 +14,27 @@ from typing import NamedTuple
 import numpy as np
 import pandas as pd
 
-from rscd_nb.analysis.number_format import points, with_margin
+from rscd_nb.analysis.number_format import with_margin
 from rscd_nb.analysis.runs import Run, grouped
 from rscd_nb.analysis.statistics import interval
 from rscd_nb.clock.cluster import Straggler
-from rscd_nb.study.road_surfaces import ACCUMULATED, ALLREDUCE, DECENT, DILOCO, LOCAL, ONE, POWERSGD, STREAM, link_name
-from rscd_nb.study.traffic_times import charged_bits, step_ends
+from rscd_nb.study.road_surfaces import (
+    ACCUMULATED,
+    ALLREDUCE,
+    DECENT,
+    DILOCO,
+    LOCAL,
+    ONE,
+    POWERSGD,
+    STREAM,
+    link_name,
+    marked,
+)
+from rscd_nb.study.traffic_times import step_ends, timed_bits
 
 # %% ../../nbs/study/equal_traffic.ipynb #008ab74e
 FIXED_STEP, TWO_BITS, SPARSE = f"{STREAM}, fixed outer step", "two-bit gossip", "sparse stream"
-BLOCKING, FREE = f"blocking Streaming {DILOCO}", f"{ALLREDUCE}, free link"
+BLOCKING, UNLIMITED = f"blocking Streaming {DILOCO}", f"{ALLREDUCE}, unlimited bandwidth"
 SHORTENED, OVERLAPPED = f"{BLOCKING}, fewer steps", f"overlapped Streaming {DILOCO}"
 EAGER, NOLOCO, ONE_INTERVAL = f"eager {DILOCO}", "NoLoCo", f"{STREAM}, one interval"
 OURS = {  # these three by the end of a run's name
@@ -33,7 +44,7 @@ OURS = {  # these three by the end of a run's name
     "sparse": SPARSE,
     "one_interval": ONE_INTERVAL,
 }
-OPPONENTS = {
+BASELINES = {
     "diloco": DILOCO,
     "streaming_diloco": BLOCKING,
     "short_diloco": SHORTENED,
@@ -44,9 +55,9 @@ OPPONENTS = {
     "accumulation": ACCUMULATED,
     "powersgd": POWERSGD,
 }
-REFERENCES = {"allreduce": FREE, "decent_dp": f"{DECENT}, free link"}
+REFERENCES = {"allreduce": UNLIMITED, "decent_dp": f"{DECENT}, unlimited bandwidth"}
 FP32_NOLOCO = f"{NOLOCO}, fp32"  # a control, far above the budget
-LABELS = OURS | OPPONENTS | REFERENCES | {"fp32_noloco": FP32_NOLOCO}
+LABELS = OURS | BASELINES | REFERENCES | {"fp32_noloco": FP32_NOLOCO}
 
 # %% ../../nbs/study/equal_traffic.ipynb #7571c1e2
 class Budget(NamedTuple):
@@ -182,7 +193,7 @@ def traffic_table(
     for budget in budgets_in(scores):
         top1, seconds = top1_in(scores, budget), seconds_in(scores, budget)
         for method in sorted(top1, key=lambda method: (round(seconds[method]), -top1[method].mean())):
-            difference = points(*interval(top1[method] - top1[STREAM]))
+            difference = marked(top1[method] - top1[STREAM])
             rows.append(
                 {
                     "setting": budget.name,
@@ -195,11 +206,18 @@ def traffic_table(
             )
     return _by_setting(rows)
 
+# %% ../../nbs/study/equal_traffic.ipynb #57968737
+def split_scores(scores: pd.DataFrame) -> tuple[pd.DataFrame, pd.DataFrame]:
+    "The rows of `traffic_scores` for Results, and those for the appendix."
+    is_first, method = scores["setting"] == BUDGETS["eight_slow"].name, scores["method"]
+    is_baseline = is_first & method.isin([*BASELINES.values(), SPARSE])
+    return scores[is_baseline | (is_first & (method == STREAM)) | method.isin([ONE, UNLIMITED])], scores[~is_baseline]
+
 # %% ../../nbs/study/equal_traffic.ipynb #c5fff919
 STRAGGLER = Straggler(rank=None, factor=2)
 
 
-def charges(
+def timings(
     runs: list[Run],  # of any experiments
 ) -> pd.DataFrame:  # a row per method in a setting
     "The bits per weight and batch, the seconds without and with `STRAGGLER`, and those of the final mean."
@@ -209,12 +227,12 @@ def charges(
         if budget and method:
             *_, arrived, end = step_ends(run, budget.mbit)
             delayed = step_ends(run, budget.mbit, STRAGGLER)[-1]
-            rows.append((budget.name, method, charged_bits(run), end, delayed, end - arrived))
+            rows.append((budget.name, method, timed_bits(run), end, delayed, end - arrived))
     return pd.DataFrame(rows, columns=["setting", "method", "bits", "seconds", "delayed", "final_mean"])
 
 
-def charges_table(charged: pd.DataFrame) -> pd.DataFrame:  # ready to print
-    "The rows of `charges`, by setting and time."
+def timing_table(timed: pd.DataFrame) -> pd.DataFrame:  # ready to print
+    "The rows of `timings`, by setting and time."
     return _by_setting(
         [
             {
@@ -226,6 +244,6 @@ def charges_table(charged: pd.DataFrame) -> pd.DataFrame:  # ready to print
                 "time with a straggler": f"{row['delayed']:,.0f} s",
             }
             for budget in BUDGETS.values()
-            for row in charged[charged["setting"] == budget.name].sort_values(["seconds", "method"]).to_dict("records")
+            for row in timed[timed["setting"] == budget.name].sort_values(["seconds", "method"]).to_dict("records")
         ]
     )

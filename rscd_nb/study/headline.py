@@ -16,7 +16,7 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import LogLocator
 
 from rscd_nb.analysis.factors import OPTIMIZERS
-from rscd_nb.analysis.number_format import points, with_margin
+from rscd_nb.analysis.number_format import with_margin
 from rscd_nb.analysis.runs import Run
 from rscd_nb.analysis.statistics import interval
 from rscd_nb.base.method_types import DiLoCoMethod, method_of
@@ -37,6 +37,7 @@ from rscd_nb.study.road_surfaces import (
     condition_of,
     gain_of,
     link_name,
+    marked,
     method_label,
 )
 
@@ -169,7 +170,7 @@ def accuracy_table(
         for label, runs in scores[scores["alpha"] == alpha].groupby("label"):
             row = rows[str(label)]
             row[f"top-1, {split}"] = f"{with_margin(*interval(runs['top1']), digits=1)} %"
-            row[f"difference, {split}"] = "" if label == ALLREDUCE else points(*interval(runs["gain"]))
+            row[f"difference, {split}"] = "" if label == ALLREDUCE else marked(runs["gain"])
     return pd.DataFrame(rows.values()).fillna("-")
 
 # %% ../../nbs/study/headline.ipynb #c618b932

@@ -18,12 +18,8 @@ from rscd_nb.analysis.statistics import interval
 from rscd_nb.study.equal_traffic import (
     BLOCKING,
     BUDGETS,
-    FIXED_STEP,
-    FREE,
-    ONE_INTERVAL,
     OVERLAPPED,
-    charges,
-    lead_over_control,
+    UNLIMITED,
     seconds_in,
     top1_in,
     traffic_scores,
@@ -49,7 +45,6 @@ from rscd_nb.study.road_surfaces import (
 from rscd_nb.study.skew_recipe import recipe_figures, recipe_scores
 from rscd_nb.study.skew_statistics import ABLATIONS, DIRICHLET, DISJOINT, GOSSIP, share_of_bytes, skew_scores
 from rscd_nb.study.traffic_gpt import gpt_losses, gpt_runs
-from rscd_nb.study.traffic_search import tuning_runs
 from rscd_nb.study.traffic_times import COMPUTE, LATENCY
 
 # %% ../../nbs/study/results_numbers.ipynb #a37cd391
@@ -120,7 +115,6 @@ def _slowest_link(trained: dict[str, Run], times: pd.DataFrame, steps: StepTimes
 def _traffic_protocol(runs: list[Run]) -> Numbers:
     example = next(run for run in runs if run.record["arm"] == "eight_slow_diloco").setting
     return {
-        "trials": min(tuning_runs(runs).groupby(["setting", "method"]).size()),
         "traffic_epochs": example.epochs,
         "machine_batch": example.batch // example.workers,
         "compute": f"{1000 * COMPUTE:g}",
@@ -128,36 +122,27 @@ def _traffic_protocol(runs: list[Run]) -> Numbers:
     }
 
 
-def times_as_fast(scores: pd.DataFrame, setting: str, opponent: str = BLOCKING) -> str:
-    "The speed of streaming gossip in a setting, as a multiple of an opponent's."
+def times_as_fast(scores: pd.DataFrame, setting: str, baseline: str = BLOCKING) -> str:
+    "The speed of streaming gossip in a setting, as a multiple of a baseline's."
     seconds = seconds_in(scores, BUDGETS[setting])
-    return f"{seconds[opponent] / seconds[STREAM]:.1f}"
+    return f"{seconds[baseline] / seconds[STREAM]:.1f}"
 
 
 def _traffic_findings(runs: list[Run]) -> Numbers:
-    scores, slow = traffic_scores(runs), BUDGETS["eight_slow"]
-    on_slow = top1_in(scores, slow)
-    by_size = lead_over_control(runs, "eight_slow_by_size", "eight_slow_one_interval")
-    delayed = charges(runs).set_index(["setting", "method"])["delayed"]
+    scores = traffic_scores(runs)
+    on_slow = top1_in(scores, BUDGETS["eight_slow"])
     return {
         "slow_faster": times_as_fast(scores, "eight_slow"),
-        "fast_faster": times_as_fast(scores, "eight_fast"),
         "than_ddp": times_as_fast(scores, "eight_slow", ACCUMULATED),
         "over_ddp": _size(on_slow[STREAM] - on_slow[ACCUMULATED]),
-        "under_free": _size(on_slow[FREE] - on_slow[STREAM]),
-        "noloco_fp32": points(*interval(-lead_over_control(runs, "eight_slow_noloco", "eight_slow_fp32_noloco"))),
-        "two_faster": times_as_fast(scores, "two_slow"),
-        "delayed_faster": f"{delayed[slow.name, BLOCKING] / delayed[slow.name, STREAM]:.1f}",
-        "slow_difference": points(*interval(on_slow[STREAM] - on_slow[BLOCKING])),
+        "under_unlimited": _size(on_slow[UNLIMITED] - on_slow[STREAM]),
         "overlapped_difference": points(*interval(on_slow[STREAM] - on_slow[OVERLAPPED])),
-        "step_gain": _size(on_slow[ONE_INTERVAL] - on_slow[FIXED_STEP]),
-        "intervals_difference": points(*interval(by_size)),
     }
 
 # %% ../../nbs/study/results_numbers.ipynb #ef6eb38f
 def _gpt(records: str | Path) -> Numbers:
     losses = gpt_losses(gpt_runs(records))
-    return {"gpt_behind": with_margin(*interval(losses[STREAM] - losses[FREE]), digits=2)}
+    return {"gpt_behind": with_margin(*interval(losses[STREAM] - losses[UNLIMITED]), digits=2)}
 
 # %% ../../nbs/study/results_numbers.ipynb #d86e106e
 def _skewed_fine_tuning(runs: list[Run]) -> Numbers:

@@ -10,7 +10,9 @@ import math
 
 import pandas as pd
 
+from ..analysis.number_format import points
 from ..analysis.runs import MACHINES, STREAM, WORKERS, Run, grouped, method_name, seeds_of, top1_gains
+from ..analysis.statistics import interval
 from ..base.methods import METHODS
 
 # %% ../../nbs/study/road_surfaces.ipynb #7d53cb4a
@@ -105,3 +107,10 @@ def final_scores(
 def link_name(mbit: float) -> str:
     "A bandwidth in its usual unit."
     return f"{mbit / 1000:g} Gbit/s" if mbit >= 1000 else f"{mbit:g} Mbit/s"
+
+# %% ../../nbs/study/road_surfaces.ipynb #72a13b7d
+def marked(differences: pd.Series, digits: int = 1) -> str:
+    "The mean of paired differences with its interval, and an asterisk if that excludes zero."
+    mean, margin = interval(differences)
+    text = points(mean, margin) if digits == 1 else f"{mean:+.{digits}f} ± {margin:.{digits}f}"
+    return f"{text} *" if abs(mean) > margin else text

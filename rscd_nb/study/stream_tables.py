@@ -17,7 +17,7 @@ from rscd_nb.study.road_surfaces import ALLREDUCE
 def speedup_table(
     speedups: pd.DataFrame,  # by `load_speedups`
 ) -> pd.DataFrame:
-    "The speedup over one machine at equal loss, of each stream and of All-Reduce on a free link."
+    "The speedup over one machine at equal loss, of each stream and of All-Reduce with unlimited bandwidth."
     rows = []
     for _, runs in speedups.groupby(["task", "machines"]):
         bound = runs[runs["method"] == ALLREDUCE].set_index("seed")
@@ -27,7 +27,7 @@ def speedup_table(
                     **runs.iloc[0][["task", "machines"]].to_dict(),
                     "method": method,
                     "speedup": ratio_text(stream["speedup"]),
-                    "All-Reduce on a free link": ratio_text(bound["speedup"]),
+                    "All-Reduce with unlimited bandwidth": ratio_text(bound["speedup"]),
                     "difference in loss": f"{interval(stream['loss'] - bound['loss'])[0]:+.2f}",
                 }
             )

@@ -18,7 +18,7 @@ from scipy.optimize import isotonic_regression
 
 from rscd_nb.analysis.statistics import interval
 from rscd_nb.base.methods import colour_of_label
-from rscd_nb.study.equal_traffic import FREE, OPPONENTS, Budget, one_machine, seconds_in, top1_in
+from rscd_nb.study.equal_traffic import BASELINES, UNLIMITED, Budget, one_machine, seconds_in, top1_in
 from rscd_nb.study.road_surfaces import ONE, STREAM
 
 # %% ../../nbs/study/traffic_figure.ipynb #f0b8221e
@@ -58,7 +58,7 @@ def _label(ax: Axes, means: pd.DataFrame, is_left: bool) -> None:
 # %% ../../nbs/study/traffic_figure.ipynb #7d76755b
 def _means(scores: pd.DataFrame, budget: Budget) -> pd.DataFrame:  # a row per method: top1, margin, seconds
     top1 = top1_in(scores, budget)
-    shown = [method for method in (FREE, *OPPONENTS.values(), STREAM) if method in top1]
+    shown = [method for method in (UNLIMITED, *BASELINES.values(), STREAM) if method in top1]
     means = pd.DataFrame([interval(top1[method]) for method in shown], index=shown, columns=["top1", "margin"])
     return means.assign(seconds=seconds_in(scores, budget))
 
@@ -73,7 +73,7 @@ def _draw_methods(ax: Axes, means: pd.DataFrame) -> None:
         color = colour_of_label(str(method))
         style: dict = {
             "color": color,
-            "mfc": "white" if method == FREE else color,
+            "mfc": "white" if method == UNLIMITED else color,
             "ms": 10 if method == STREAM else 7,
         }
         ax.errorbar(row["seconds"], row["top1"], row["margin"], marker="o", capsize=3, zorder=4, **style)

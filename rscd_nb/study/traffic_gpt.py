@@ -14,7 +14,7 @@ import pandas as pd
 from rscd_nb.analysis.number_format import with_margin
 from rscd_nb.analysis.statistics import interval
 from rscd_nb.study.equal_traffic import arm_named
-from rscd_nb.study.road_surfaces import STREAM
+from rscd_nb.study.road_surfaces import STREAM, marked
 
 # %% ../../nbs/study/traffic_gpt.ipynb #5a071cb2
 def gpt_runs(
@@ -37,12 +37,11 @@ def gpt_table(
     "Each method's validation loss, and its paired difference from streaming gossip."
     losses, rows = gpt_losses(runs), []
     for method in losses.mean().sort_values().index:
-        mean, margin = interval(losses[method] - losses[STREAM])
         rows.append(
             {
                 "method": method,
                 "validation loss": with_margin(*interval(losses[method]), digits=3),
-                "difference": "" if method == STREAM else f"{mean:+.3f} ± {margin:.3f}",
+                "difference": "" if method == STREAM else marked(losses[method] - losses[STREAM], digits=3),
             }
         )
     return pd.DataFrame(rows)

@@ -86,7 +86,7 @@ def directly(pattern: Pattern) -> Pattern:
     return pattern.map(change)
 
 # %% ../../nbs/study/traffic_times.ipynb #a5279651
-def charged_bits(run: Run) -> float:
+def timed_bits(run: Run) -> float:
     "The bits that a machine sends per weight of ResNet-50 and batch, without the final mean."
     batches = directly(resnet_pattern(run))[:-2]
     return 8 * batches.bytes_from(0) / len(batches.order) / resnet_shapes().parameters
@@ -97,7 +97,7 @@ COMPUTE, LATENCY = 0.06, 0.02  # seconds per batch, and one way
 
 def step_ends(
     run: Run,
-    mbit: float | None,  # None: a free link
+    mbit: float | None,  # None: unlimited bandwidth
     straggler: Straggler = NO_STRAGGLER,
 ) -> np.ndarray:  # seconds; the last is the time of the training, and the one before it the start of the final mean
     "The time at which each step of `resnet_pattern` ends."
