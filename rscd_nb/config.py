@@ -26,7 +26,7 @@ from pydantic import BaseModel, ConfigDict, Field, PrivateAttr, ValidationError,
 import rscd_nb.custom.chapters  # from here on, it notes which version of each chapter is imported
 from .core import UserError, as_file, expand, is_own, nearest, write_atomic
 from .base.files import locate, project_folder
-from .base.method_types import RULES, DiLoCoMethod, GossipMethod, Method, PowerSGDMethod, RuleMethod, StreamMethod, method_of
+from .base.method_types import RULES, CustomMethod, DiLoCoMethod, GossipMethod, Method, PowerSGDMethod, RuleMethod, StreamMethod, method_of
 from .base.methods import METHODS, OTHER_NAMES, PUBLISHED_OUTER_STEP, suited_outer_step
 from .base.storage import retry
 
@@ -283,7 +283,8 @@ class TrainConfig(_Half):
             return {"wire": "int2"} | values
         if values.get("wire") == "sparse":
             return dict.fromkeys(outer) | values
-        if values.get("strategy") == "gossip" and values.get("overlap") not in (None, 0, "0") and isinstance(every, int):
+        unchecked = {"strategy": str(values.get("strategy")), "overlap": values.get("overlap") not in (None, 0, "0")}
+        if method_of(unchecked).streams and isinstance(every, int):
             return dict(zip(outer, suited_outer_step(every) if values.keys() & outer else (None, None))) | values
         return values
 
@@ -323,7 +324,7 @@ class TrainConfig(_Half):
     def _fill_defaults(self) -> Self:
         "The keys stay out of `model_fields_set`, which so tells a default from the same value given."
         defaults, given = self.method_defaults, self.model_fields_set
-        if self.strategy == "diloco" and given & {*_OUTER_STEP}:  # the published algorithm
+        if isinstance(self.method, DiLoCoMethod) and given & {*_OUTER_STEP}:  # the published algorithm
             defaults |= PUBLISHED_OUTER_STEP
         vars(self).update({key: value for key, value in defaults.items() if key not in given})
         return self
@@ -360,17 +361,17 @@ class TrainConfig(_Half):
     @model_validator(mode="after")
     def _fits(self):
         if self.sync_every == "auto":
-            if self.strategy not in ("gossip", "diloco"):
+            if not self.streams:
                 raise ValueError(f"sync_every auto is for gossip and diloco, not for {self.strategy}; give a number of steps")
             if self.simulate:
                 raise ValueError("sync_every auto measures a link, and simulated workers have none; set sync_every and overlap, such as 10 and 2")
             if chosen := [key for key in ("overlap", "fragments", "exchange", "outer_lr", "outer_momentum") if getattr(self, key) != LATER[key]]:
                 raise ValueError(f"sync_every auto chooses {chosen[0]} itself; leave it out, or give a number of steps")
-        if self.exchange == "reduce-scatter" and self.strategy != "diloco" and not is_own(self.strategy):
+        if self.exchange == "reduce-scatter" and not isinstance(self.method, DiLoCoMethod | CustomMethod):
             raise ValueError(f"exchange reduce-scatter is for diloco, not for {self.strategy}; leave it out")
         if self.exchange == "reduce-scatter" and self.wire not in ("int8", "int4", "int2"):
             raise ValueError(f"exchange reduce-scatter needs wire int8, int4 or int2, not {self.wire}; choose one of these, or leave it out")
-        if self.wire == "sparse" and self.strategy != "gossip":
+        if self.wire == "sparse" and not isinstance(self.method, StreamMethod):
             raise ValueError(f"wire sparse is for gossip, not for {self.strategy}; set strategy=gossip, or another wire")
         if self.streams and self.second_moment in SHARED:
             raise ValueError(f"second_moment {self.second_moment} cannot be streamed, as with overlap or sync_every auto; set second_moment=local")
@@ -380,7 +381,7 @@ class TrainConfig(_Half):
             raise ValueError(f"{self.model} has one input size, but crop is {self.crop} and val_crop {self.val_crop}; make them equal")
         if self.second_moment != "local" and self.optimizer not in ("adam", "adamw"):
             raise ValueError(f"second_moment {self.second_moment} is for adam and adamw, not for {self.optimizer}; set second_moment=local, or another optimizer")
-        if self.correct_noise and self.strategy in ("allreduce", "decent-dp", "diloco"):
+        if self.correct_noise and not isinstance(self.method, GossipMethod | StreamMethod | RuleMethod | CustomMethod):
             raise ValueError(f"correct_noise is for gossip, not for {self.strategy}; leave it out")
         if self.correct_noise and (self.second_moment != "local" or self.optimizer in ("muon", "accum-adam", "accum-adamw")):
             raise ValueError("correct_noise is for sgd, adam and adamw with second_moment=local; leave it out, or choose one of these")

@@ -21,13 +21,14 @@ from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.optim import LBFGS, SGD, Adamax, AdamW, Optimizer
 
 from rscd_nb import GossipDataParallel, parallelize
+from rscd_nb.base.methods import METHODS
 from rscd_nb.distributed.comm.gradient_ranges import GradientRanges
 from rscd_nb.distributed.comm.process_group import gather
-from rscd_nb.distributed.methods import METHODS
+from rscd_nb.distributed.replica.options import method_for_script
 
 os.environ["CUDA_VISIBLE_DEVICES"] = ""  # there may be more workers than GPUs
 
-WRAPPERS = [name for name, method in METHODS.items() if method.wrapper]
+WRAPPERS = [name for name in METHODS if not method_for_script(name).keeps_one_model]
 
 
 def net(*more: nn.Module, seed: int = 0) -> nn.Sequential:

@@ -98,7 +98,9 @@ class LateEvents(unittest.TestCase):
 
 def probe(folder: str, device: torch.device) -> dict:
     """A worker's note on a script whose rank 0 loads other weights at the end, which --save-mean then broadcasts."""
-    watch = _watch_models(Plan(folder, save_mean=f"{folder}/mean.pt", method="none", trial=folder, seconds=1000))
+    watch = _watch_models(
+        Plan(folder, save_mean=f"{folder}/mean.pt", method="ddp", is_probe=True, trial=folder, seconds=1000)
+    )
     model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(3, 1).to(device))
     optimizer = torch.optim.SGD(model.parameters())
     for _ in range(10):

@@ -21,6 +21,7 @@ from .rule_state import FlatWeights
 from .rule_worker import RuleWorker
 from .strategy import Parallel
 from .update_rule import UpdateRule
+from ..base.method_types import GossipMethod, StreamMethod
 from ..base.methods import own_name
 from ..config import TrainConfig
 from ..core import UserError, nearest
@@ -88,7 +89,9 @@ class RuleParallel(Parallel):
 
     @classmethod
     def check(cls, cfg: TrainConfig, world_size: int, workers_per_node: int) -> None:
-        who = f"strategy {own_name(cfg.strategy)}" + " on a general graph" * (cfg.strategy == "gossip")
+        who = f"strategy {own_name(cfg.strategy)}"
+        if isinstance(cfg.method, GossipMethod | StreamMethod):
+            who += " on a general graph"
         if cls.rule.step is UpdateRule.step:
             raise UserError(f"{who} has no step; define step(self, x, g), which returns the new weights.")
         if workers_may_change():

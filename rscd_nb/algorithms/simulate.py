@@ -29,6 +29,7 @@ from .registry import make_parallel, resolve_rounds, strategy_for, strategy_of
 from .rule_strategy import RuleParallel
 from .shared_statistics import SharedStatistics, workers_per_turn
 from .strategy import Parallel
+from ..base.method_types import GossipMethod, StreamMethod
 from ..base.randomness import fork_random_state, get_random_state, set_random_state, worker_seed
 from ..config import TrainConfig
 from ..core import UserError, is_own
@@ -577,7 +578,9 @@ def memory_needed(model: nn.Module, cfg: TrainConfig) -> int:
         errors = (machines + 1) * (2 if cfg.precision == "fp16" else 1)  # with the copies for an overflow
         return 3 * weights + moments + (errors + 2) * weights * (cfg.wire in ROUNDED)
     if kind is SimulatedRule:  # weights, gradient, update, mixed weights, and an estimate for the rule's own
-        return n * ((4 if cfg.strategy == "gossip" else 8) * weights + moments) + weights
+        if isinstance(cfg.method, GossipMethod | StreamMethod):  # on a general graph, which keeps nothing
+            return n * (4 * weights + moments) + weights
+        return n * (8 * weights + moments) + weights
     if kind is SimulatedLocalSGD:
         return n * (2 * weights + moments) + weights
     per_node = cfg.workers_per_node or n

@@ -33,7 +33,7 @@ from ..distributed.comm.hierarchical import HIERARCHICAL_BUCKET_MB, segment_size
 from ..distributed.comm.process_group import World, keep_group
 from ..distributed.data_parallel import GossipDataParallel
 from ..distributed.methods import ddp_arguments, use_hierarchical
-from ..distributed.replica.options import rounds_for
+from ..distributed.replica.options import method_for_script, rounds_for
 from ..distributed.streaming.fragment_format import load_kernels
 from ..models.resnet50 import make_model
 from ..training.checks import check_shapes, check_training
@@ -119,7 +119,8 @@ class ByMachines(Alone):
         if scale > 1:  # as many segments as on GPUs
             weights = scale * sum(p.numel() for p in self.parameters)
             segment = segment_size(weights, world.size // world.local_size, is_nccl=True) // scale
-        buckets: dict[str, Any] = ddp_arguments("ddp-machines") | {"bucket_cap_mb": HIERARCHICAL_BUCKET_MB / scale}
+        buckets = ddp_arguments(method_for_script("ddp-machines"), {})
+        buckets["bucket_cap_mb"] = HIERARCHICAL_BUCKET_MB / scale
         with warnings.catch_warnings(action="ignore", category=FutureWarning):  # as in `AllReduce`
             ddp = DistributedDataParallel(self.model, gradient_as_bucket_view=True, broadcast_buffers=False, **buckets)
         keep_group(ddp.process_group)

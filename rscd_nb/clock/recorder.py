@@ -18,6 +18,7 @@ from rscd_nb.algorithms.rule_state import Handle
 from rscd_nb.algorithms.rule_strategy import RuleParallel
 from rscd_nb.algorithms.rule_worker import RuleWorker
 from rscd_nb.algorithms.simulate import Simulated, SimulatedGossip, SimulatedRule
+from rscd_nb.base.method_types import DecentDPMethod
 from rscd_nb.clock.pattern import Event, Pattern, PatternBuilder, Step, from_plain, pack, to_plain, unpack
 from rscd_nb.clock.plans import (
     Bucket,
@@ -174,7 +175,7 @@ class Recorder:
         self._log: _RuleLog | _EngineLog | None = None
         if isinstance(parallel, SimulatedRule):
             self._log = _RuleLog(weak)
-        elif isinstance(parallel, SimulatedGossip) and cfg.strategy != "decent-dp":
+        elif isinstance(parallel, SimulatedGossip) and not isinstance(cfg.method, DecentDPMethod):
             self._log = _EngineLog(weak, self.job)
         parallel.observer = self
 

@@ -7,7 +7,6 @@ __all__ = ['parallelize']
 
 # %% ../../nbs/distributed/methods.ipynb #7728d99f
 from collections.abc import Mapping
-from dataclasses import dataclass, field
 from inspect import signature
 from typing import Any, Literal, overload
 
@@ -15,8 +14,16 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from ..base.methods import METHODS as _TABLE
-from ..base.methods import OTHER_NAMES
+from rscd_nb.base.method_types import (
+    AllReduceMethod,
+    DDPMethod,
+    DiLoCoMethod,
+    DiLoCoStreamMethod,
+    GossipMethod,
+    Method,
+    PowerSGDMethod,
+)
+from ..base.methods import METHODS, OTHER_NAMES
 from ..base.torch_patches import timeout_of, watch_scalers
 from ..core import UserError
 from .comm.collectives import ring_factor
@@ -29,44 +36,30 @@ from .comm.replicas import shared_parameters, skip_equal_tensors, trained_parame
 from .comm.transport import Machine, count_workers, whereabouts
 from .data_parallel import GossipDataParallel
 from .local_sgd import ONLY_GOSSIP, DiLoCoDataParallel, refuse_options
-from .replica.options import check_count, check_takes_rank
+from rscd_nb.distributed.replica.options import (
+    STREAM_OPTIONS,
+    check_count,
+    check_takes_rank,
+    method_for_script,
+    with_defaults,
+)
 from .wrapper.ddp_interface import TorchDDP
 
 # %% ../../nbs/distributed/methods.ipynb #e65d9547
-@dataclass(frozen=True)
-class Method:
-    "A data-parallel training method."
-
-    label: str  # its name in messages and tables
-    options: tuple[str, ...] = ()  # the options that `rscd run` accepts for it
-    wrapper: type[GossipDataParallel] | None = None  # None: torch's DDP
-    defaults: dict[str, Any] = field(default_factory=dict)  # the wrapper's default options
-
-
-_WRAPPERS = {"": None, "GossipDataParallel": GossipDataParallel, "DiLoCoDataParallel": DiLoCoDataParallel}
-METHODS = {name: Method(row.label, row.options, _WRAPPERS[row.wrapper], row.defaults) for name, row in _TABLE.items()}
-POWERSGD_RANK = _TABLE["powersgd"].settings["wire_rank"]
-
-
-def find_method(name: str) -> Method:  # raises UserError
-    "Look up a method by name."
-    if name not in METHODS:
-        raise UserError(f"there is no method {name!r}; choose among {', '.join(sorted(METHODS))}.")
-    return METHODS[name]
-
-
 _FORMATS = ("bf16", "fp32", "int8", "int4")  # between machines
 
 
-def ddp_arguments(method: str, given: Mapping[str, Any] | None = None) -> dict[str, Any]:
+def ddp_arguments(method: Method, given: Mapping[str, Any]) -> dict[str, Any]:
     "Return the arguments of DDP that an All-Reduce method requires, in addition to those `given` by the script."
-    if method == "powersgd":
-        return {"bucket_cap_mb": 2**20}  # with gloo, the messages of several buckets would get mixed up
-    if method != "ddp-machines":
-        return {}
-    has_size = any((given or {}).get(name) is not None for name in ("bucket_cap_mb", "bucket_cap_mb_list"))
-    every_bucket = {"skip_all_reduce_unused_params": False}  # the hook finishes at the last one
-    return every_bucket if has_size else every_bucket | {"bucket_cap_mb": HIERARCHICAL_BUCKET_MB}
+    match method:
+        case PowerSGDMethod():
+            return {"bucket_cap_mb": 2**20}  # with gloo, the messages of several buckets would get mixed up
+        case AllReduceMethod(between="machines"):
+            arguments: dict[str, Any] = {"skip_all_reduce_unused_params": False}  # the hook finishes at the last bucket
+            if given.get("bucket_cap_mb") is None and given.get("bucket_cap_mb_list") is None:
+                arguments["bucket_cap_mb"] = HIERARCHICAL_BUCKET_MB
+            return arguments
+    return {}
 
 
 def use_hierarchical(
@@ -88,55 +81,43 @@ def use_hierarchical(
     return reducer.bytes + ring_factor(workers) * sum(p.nbytes for p in trained if not reducer.takes(p))
 
 
-def use_method(
-    model: DistributedDataParallel,  # created with `ddp_arguments`
-    method: str,  # ddp, ddp-machines or powersgd
-    compression: str = "bf16",  # for ddp-machines: fp32, bf16, int8 or int4
-    compression_rank: int = POWERSGD_RANK,  # for powersgd
-) -> None:  # raises UserError
-    "Register the method's communication hook. Call it on all ranks."
+def use_method(model: DistributedDataParallel, method: Method) -> None:  # raises UserError
+    "Register the method's communication hook on a model that was created with `ddp_arguments`. Call it on all ranks."
     keep_group(model.process_group)
-    trained = trained_parameters(model.module)
-    if method == "ddp-machines":
-        vars(model).update(bytes_a_step=use_hierarchical(model, compression), compression=compression)
-    elif method == "powersgd":
-        if single := [name for name, p in shared_parameters(model.module).items() if p.requires_grad and not p.ndim]:
-            raise UserError(
-                f"powersgd does not support scalar parameters, such as {single[0]}; give it the shape (1,)."
-            )
-        check_count("compression_rank", compression_rank)
-        watch_scalers()
-        register_powersgd(model, compression_rank)
-        vars(model)["compression_rank"] = compression_rank
-        shapes = [p.shape for p in trained]
-        workers = dist.get_world_size(model.process_group)
-        vars(model)["bytes_a_step"] = ring_factor(workers) * powersgd_bytes(shapes, compression_rank)
+    match method:
+        case AllReduceMethod(between="machines", wire=compression):
+            vars(model).update(bytes_a_step=use_hierarchical(model, compression), compression=compression)
+        case PowerSGDMethod(wire_rank=rank):
+            for name, p in shared_parameters(model.module).items():
+                if p.requires_grad and not p.ndim:
+                    raise UserError(
+                        f"powersgd does not support scalar parameters, such as {name}; give it the shape (1,)."
+                    )
+            check_count("compression_rank", rank)
+            watch_scalers()
+            register_powersgd(model, rank)
+            factors = powersgd_bytes([p.shape for p in trained_parameters(model.module)], rank)
+            workers = dist.get_world_size(model.process_group)
+            vars(model).update(bytes_a_step=ring_factor(workers) * factors, compression_rank=rank)
 
 # %% ../../nbs/distributed/methods.ipynb #3498d369
 _NAMES = {other: name for name, other in OTHER_NAMES.items()}  # such as wire for compression
 _OF_DDP = signature(TorchDDP.__init__).parameters.keys() - {"self", "module"}
-_OF_WRAPPERS = {*METHODS["gossip"].options, "between", "workers_per_node"}
-_OF_STREAMS = {"outer_lr", "outer_momentum", "overlap"}
-_OF_DILOCO = _OF_WRAPPERS | _OF_STREAMS | {"fragments", "exchange"}
+_OF_WRAPPERS = {*_OF_DDP, *METHODS["gossip"].options, "between", "workers_per_node"}
 
 
-def _options_of(method: str) -> set[str]:
+def _options_of(name: str) -> set[str]:  # raises UserError
     "The keywords that `parallelize` accepts for a method: its own options, and DDP's arguments."
-    found = METHODS[method]
-    if found.wrapper is DiLoCoDataParallel:
-        return (_OF_DDP | _OF_DILOCO) - ONLY_GOSSIP
-    if found.wrapper:
-        return _OF_DDP | _OF_WRAPPERS | (_OF_STREAMS if method == "gossip" else set())
-    one_bucket = {"bucket_cap_mb", "bucket_cap_mb_list"} if method == "powersgd" else set()
-    return (_OF_DDP | {*found.options}) - one_bucket
-
-
-def check_auto(method: str, options: Mapping[str, Any]) -> bool:  # raises UserError
-    "Return whether the options select the automatic schedule. Raises if the method has none."
-    is_auto = options.get("sync_every") == "auto"
-    if is_auto and method not in ("gossip", "diloco"):
-        raise UserError(f"sync_every auto is for gossip and diloco, not for {method}; give a number of steps.")
-    return is_auto
+    match method_for_script(name):
+        case AllReduceMethod():
+            return {*_OF_DDP, *METHODS[name].options}
+        case PowerSGDMethod():
+            return {*_OF_DDP, *METHODS[name].options} - {"bucket_cap_mb", "bucket_cap_mb_list"}
+        case DiLoCoMethod():
+            return {*_OF_WRAPPERS, *STREAM_OPTIONS, "fragments", "exchange"} - ONLY_GOSSIP
+        case GossipMethod():
+            return _OF_WRAPPERS | STREAM_OPTIONS
+    return _OF_WRAPPERS
 
 # %% ../../nbs/distributed/methods.ipynb #0bc3de94
 @overload
@@ -156,18 +137,19 @@ def parallelize(
 
     The result is a `DistributedDataParallel`. With every method, evaluate and save inside `with model.averaged():`.
     Raises `UserError` for an unknown method, or an option that the method does not use."""
-    found = find_method(method)
     options = {_NAMES.get(name, name): value for name, value in options.items()}
     refuse_options(method, options.keys() - _options_of(method))
-    if found.wrapper:
-        options = ({"compression": "int2"} if check_auto(method, options) else found.defaults) | options
+    chosen, options = method_for_script(method, **options), with_defaults(method, options)
+    if isinstance(chosen, DDPMethod):
+        given = {name: value for name, value in options.items() if name in _OF_DDP}
+        with skip_equal_tensors():
+            wrapped = TorchDDP(model, **given | ddp_arguments(chosen, given))
+        use_method(wrapped, chosen)
+    elif isinstance(chosen, DiLoCoMethod | DiLoCoStreamMethod):
+        wrapped = DiLoCoDataParallel(model, **options)
+    else:
         if "compression_rank" in options:
             check_takes_rank(options.get("compression", "int2"))
-        wrapped = found.wrapper(model, **options)
-    else:
-        compressed = {name: options.pop(name) for name in found.options if name in options}
-        with skip_equal_tensors():
-            wrapped = TorchDDP(model, **options | ddp_arguments(method, options))
-        use_method(wrapped, method, **compressed)
+        wrapped = GossipDataParallel(model, **options)
     vars(wrapped)["method"] = method
     return wrapped

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from loguru import logger
 
+from ..base.method_types import DDPMethod, DiLoCoMethod, DiLoCoStreamMethod, GossipMethod, StreamMethod
 from ..config import PARTS, Config, TrainConfig, last_name
 from ..core import UserError, environment_with
 from ..data.pipeline import read_dataset
@@ -66,7 +67,8 @@ def check_training_together(
     shares_gpus = all(one.gpus for one in errands) and any(one.workers > one.gpus for one in errands)  # over gloo
     if t.device != "cpu" and not shares_gpus and (conflict := nccl_conflict(errands)):
         raise UserError(conflict)
-    may_differ = (t.between == "machines" and t.strategy != "diloco") or t.strategy == "allreduce"
+    is_diloco = isinstance(t.method, DiLoCoMethod | DiLoCoStreamMethod)
+    may_differ = isinstance(t.method, DDPMethod) or (t.between == "machines" and not is_diloco)
     if len(set(sizes)) > 1 and not may_differ:
         raise UserError(
             f"workers are {_workers_in_words(errands)}, and strategy {t.strategy} needs as many on each machine; "
@@ -110,7 +112,8 @@ def settings_for_machines(
 ) -> list[str]:  # overrides; raises UserError
     "What suits several machines: with gossip they average gradients inside, and a ring takes any number of them."
     least, most = fewest_and_most(machines)
-    if cfg.strategy != "gossip" or "between" in cfg.model_fields_set or _has_general_graph(cfg, most):
+    is_gossip = isinstance(cfg.method, GossipMethod | StreamMethod)
+    if not is_gossip or "between" in cfg.model_fields_set or _has_general_graph(cfg, most):
         return []
     if least < most or cfg.topology != "one-peer-exp" or not most & (most - 1):
         return ["train.between=machines"]

@@ -14,6 +14,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from ..base.method_types import DecentDPMethod
 from ..base.randomness import fork_random_state, worker_seed
 from ..config import TrainConfig
 from ..core import is_own
@@ -93,7 +94,7 @@ def check_optimizer(cfg: TrainConfig, optimizer: Optimizer, params: Sequence[Ten
         p.grad = torch.full_like(p, 1e-3)
     with explained(cfg, "optimizer", _OPTIMIZER):
         optimizer.step()
-    if cfg.strategy == "decent-dp" and addresses != [p.data_ptr() for p in params]:
+    if isinstance(cfg.method, DecentDPMethod) and addresses != [p.data_ptr() for p in params]:
         raise part_error(cfg, "optimizer", "assigns to p.data, which decent-dp would not send", "update it in place")
     try:
         torch.save(optimizer.state_dict(), file := io.BytesIO())

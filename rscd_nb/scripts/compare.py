@@ -21,11 +21,18 @@ import numpy as np
 import torch
 from loguru import logger
 
+from rscd_nb.base.method_types import (
+    AllReduceMethod,
+    DecentDPMethod,
+    GossipMethod,
+    Method,
+    PowerSGDMethod,
+    StreamMethod,
+)
 from ..base.methods import SOONER
 from ..core import Stopped, UserError, check_folder, environment_with, write_atomic
 from ..distributed.comm.collectives import ring_factor
 from ..distributed.comm.powersgd import powersgd_bytes
-from ..distributed.methods import METHODS, POWERSGD_RANK
 from ..launcher.cluster import Cluster
 from ..launcher.job_spec import JobSpec, fewest_and_most, spec_of_script
 from ..launcher.outcome import Interrupted, RunFailed
@@ -84,6 +91,9 @@ def _size_of_step(notes: Sequence[dict[str, Any]]) -> dict[str, Any]:
     return {fact: sum(note.get(fact, 0) for note in notes) for fact in ("inputs", "batches")}
 
 # %% ../../nbs/scripts/compare.ipynb #289c18c1
+_EXACT = (CANDIDATES["ddp"].resolved, CANDIDATES["ddp-machines"].resolved)  # the others must beat these
+
+
 @dataclass
 class Probe:
     "A script and its machines, before any method."
@@ -101,28 +111,33 @@ class Probe:
         between = "machines" if self.machines > 1 else "workers"
         return f"{weights:,} parameters, {self.computing:.3g} s of compute per step; between {between}: {line}."
 
-    def fastest_step(self, method: str) -> float:  # seconds
+    def fastest_step(self, method: Method) -> float:  # seconds
         "A bound for a step, from computing, bytes and delay."
         size, ring = 4 * sum(shape.numel() for shape in self.shapes), ring_factor(self.workers)
         if self.machines == 1:  # messages take the processors' time, not a cable's
             return self.computing
-        if method == "powersgd":  # three sums in turn, each there and back, after the backward pass
-            factors = powersgd_bytes([shape for shape in self.shapes if shape], POWERSGD_RANK)
-            return self.computing + ring * factors / self.rate + 6 * self.delay
-        sending = {"ddp": ring * size / self.rate + 2 * self.delay, "decent-dp": size / self.rate}
-        return max(self.computing, sending.get(method, 0))
+        match method:
+            case PowerSGDMethod(wire_rank=rank):  # three sums in turn, each there and back, after the backward pass
+                factors = powersgd_bytes([shape for shape in self.shapes if shape], rank)
+                return self.computing + ring * factors / self.rate + 6 * self.delay
+            case AllReduceMethod(between="workers"):
+                return max(self.computing, ring * size / self.rate + 2 * self.delay)
+            case DecentDPMethod():
+                return max(self.computing, size / self.rate)
+        return self.computing
 
-    def why_not(self, method: str, trials: Sequence[Trial]) -> str:  # empty: it can win
+    def why_not(self, candidate: str, trials: Sequence[Trial]) -> str:  # empty: it can win
         "The reason to leave a method out."
-        if CANDIDATES[method].method == "ddp-machines" and self.machines == 1:
-            return "on one machine it is the same as All-Reduce"
-        if method == "gossip-auto" and self.machines == 1:
-            return "on one machine there is no slow link to adapt to"
-        exact = [trial for trial in trials if trial.method in ("ddp", "ddp-machines")]
+        match method := CANDIDATES[candidate].resolved:
+            case AllReduceMethod(between="machines") if self.machines == 1:
+                return "on one machine it is the same as All-Reduce"
+            case StreamMethod(sync_every="auto") if self.machines == 1:
+                return "on one machine there is no slow link to adapt to"
+        exact = [trial for trial in trials if trial.resolved in _EXACT]
         if not exact:
             return ""
         best, bound = min(exact, key=lambda trial: trial.seconds), self.fastest_step(method)
-        needed = SOONER if METHODS[CANDIDATES[method].method].wrapper else 1
+        needed = 1 if method.keeps_one_model else SOONER
         if 0.9 * bound * needed <= best.seconds:  # the probe may have been slow by a tenth
             return ""
         why = f"a step would take at least {bound:.3g} s, against {best.seconds:.3g} s with {best.label}"
@@ -221,7 +236,7 @@ class Comparison:
         notes = self._on_all_machines(partial(measure_script, self.script, self._spec.workers, plan), folder)
         if not notes or "everyone" not in notes[0]:
             raise UserError("the script wrapped no model in DistributedDataParallel, so there is nothing to compare.")
-        if notes[0]["own"] and plan.name != "gossip":
+        if notes[0]["own"] and not isinstance(plan.resolved, GossipMethod | StreamMethod):
             raise UserError(
                 "the script uses GossipStrategy or GossipTrainer; switch it back to DDP to compare methods."
             )
@@ -233,7 +248,7 @@ class Comparison:
         folder = self.out / "probe"
         folder.mkdir(parents=True, exist_ok=True)
         write_atomic(folder / "earlier.json", json.dumps({} if anew else self._saved()))
-        notes = self._measure(Plan("", method="none"), folder, min(self.seconds, _PROBE_SECONDS))
+        notes = self._measure(Plan("", method="ddp", is_probe=True), folder, min(self.seconds, _PROBE_SECONDS))
         if min(len(note["times"]) for note in notes) < WARM_UP + 2:
             raise UserError(_TOO_SHORT)
         computing = max(fmean(_without_pauses(np.diff(note["times"][WARM_UP:]), 1)) for note in notes)

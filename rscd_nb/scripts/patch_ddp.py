@@ -20,6 +20,7 @@ from torch.distributed.algorithms.join import Join
 from torch.nn.parallel import DistributedDataParallel
 
 import rscd_nb
+from ..base.method_types import GossipMethod, Method, StreamMethod
 from ..base.torch_patches import replace_ddp_members, wrap_ddp_init
 from ..core import UserError
 from ..distributed.methods import ddp_arguments, parallelize, use_method
@@ -158,16 +159,16 @@ def gossip_in_place(
 
 # %% ../../nbs/scripts/patch_ddp.ipynb #79df345c
 def average_in_place(
-    method: str,  # one without a wrapper; "none": nothing is sent, to time computing alone
-    **options: Any,  # see `use_method`
+    method: Method,  # one that keeps one model
+    is_probe: bool,  # whether nothing is sent, to time computing alone
 ) -> None:
     "Have every DistributedDataParallel of this process average gradients by a method, from now on."
 
     def make_and_use(make: Callable, self: DistributedDataParallel, *args: Any, **kwargs: Any) -> None:
         given = _ARGUMENTS.bind(self, *args, **kwargs).arguments
         make(self, *args, **kwargs | ddp_arguments(method, given))
-        use_method(self, method, **options)
-        if method == "none":
+        use_method(self, method)
+        if is_probe:
             self.register_comm_hook(None, noop_hook)
             vars(self)["will_sync_module_buffers"] = lambda: False
         vars(self)["register_comm_hook"] = _ignore_hook
@@ -202,8 +203,8 @@ class _Overruled(DistributedDataParallel):
         "Nothing: DDP remembers nothing of peers."
 
 
-def overrule_script(method: str, is_auto: bool = False) -> None:
+def overrule_script(method: Method) -> None:
     "Have the command line's method count where a script has chosen another."
     vars(rscd_nb)["parallelize"] = lambda model, method="", **options: _Overruled(model, **options)
-    if method != "gossip" or is_auto:
+    if not isinstance(method, GossipMethod | StreamMethod) or method.sync_every == "auto":
         vars(rscd_nb)["GossipDataParallel"] = _Overruled

@@ -21,11 +21,13 @@ from typing import Any
 
 from loguru import logger
 
+from ..base.method_types import DDPMethod, DecentDPMethod
+from ..base.methods import METHODS
 from ..core import UserError, check_folder, environment_with, is_own
 from ..distributed.comm.devices import gpu_count
 from ..distributed.comm.gpu_check import gpu_status
 from ..distributed.comm.process_group import CLOSED
-from ..distributed.methods import METHODS, check_auto, find_method
+from ..distributed.replica.options import find_method, method_for_script
 from ..launcher.agent import error_in, how_it_ended, run_agent, threads_each
 from ..launcher.cluster import Cluster
 from ..launcher.outcome import Interrupted, RunFailed, WorkerDied
@@ -130,18 +132,19 @@ def plan_for(
     on_machines: bool,  # whether there are several
 ) -> Plan:  # raises UserError
     "What is done with a script's models."
-    found = find_method(method)
-    if others := options.keys() - found.options:
+    row = find_method(method)
+    if others := options.keys() - row.options:
         takers = ", ".join(name for name, other in METHODS.items() if min(others) in other.options)
         raise UserError(f"{option_name(min(others))} is for {takers}, not for {method}; omit it, or change --method.")
-    check_auto(method, options)
-    compression = options.get("compression", "int2")
-    if found.wrapper and "compression_rank" in options and compression != "lowrank" and not is_own(compression):
-        raise UserError(f"--compression-rank has no effect on {compression}; omit it, or add --compression lowrank.")
-    if not found.wrapper:
+    chosen = method_for_script(method, **options)
+    if isinstance(chosen, DDPMethod):
         return Plan("", method=method, ddp_options=options)
-    by_machines = on_machines and method != "decent-dp"  # inside a machine gradients are averaged
-    return Plan("", options | ({"between": "machines"} if by_machines else {}), method=method)
+    compression = options.get("compression", "int2")
+    if "compression_rank" in options and compression != "lowrank" and not is_own(compression):
+        raise UserError(f"--compression-rank has no effect on {compression}; omit it, or add --compression lowrank.")
+    if on_machines and not isinstance(chosen, DecentDPMethod):
+        options = options | {"between": "machines"}  # inside a machine gradients are averaged
+    return Plan("", options, method=method)
 
 
 def _why_no_nccl(cluster: Cluster | None) -> str:

@@ -18,10 +18,10 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
+from ..base.methods import METHODS
 from ..base.torch_patches import caller_of_collective, wrap_collective, wrap_ddp_post_forward
 from ..distributed.comm.collectives import ring_factor
 from ..distributed.data_parallel import GossipDataParallel
-from ..distributed.methods import METHODS
 from ..distributed.wrapper.ddp_interface import TorchDDP
 
 # %% ../../nbs/scripts/traffic.ipynb #90ad87fb

@@ -17,8 +17,10 @@ import numpy as np
 from scipy.optimize import isotonic_regression
 from tabulate import tabulate
 
+from ..base.method_types import Method
 from ..base.methods import METHODS, SOONER, MethodSpec, is_worth_own_models
 from ..core import replacing
+from ..distributed.replica.options import method_for_script
 
 # %% ../../nbs/scripts/verdict.ipynb #c51c5595
 class Candidate(NamedTuple):
@@ -27,6 +29,10 @@ class Candidate(NamedTuple):
     method: str  # as `rscd run --method` names it
     label: str  # in tables and sentences
     options: dict[str, Any]  # of `rscd run`
+
+    @property
+    def resolved(self) -> Method:
+        return method_for_script(self.method, **self.options)
 
 
 _INT4 = Candidate("ddp-machines", f"{METHODS['ddp-machines'].label} with int4", {"compression": "int4"})
@@ -57,8 +63,12 @@ class Trial:
         return METHODS[CANDIDATES[self.method].method]
 
     @property
+    def resolved(self) -> Method:
+        return CANDIDATES[self.method].resolved
+
+    @property
     def has_fallen_back(self) -> bool:
-        return bool(self.spec.wrapper) and self.has_one_model
+        return not self.resolved.keeps_one_model and self.has_one_model
 
     @property
     def label(self) -> str:
@@ -117,7 +127,7 @@ class Ranking:
     "Orders trials by their speedup over the reference."
 
     def __init__(self, trials: Sequence[Trial]) -> None:
-        synchronous = [trial for trial in trials if not trial.spec.wrapper]
+        synchronous = [trial for trial in trials if trial.resolved.keeps_one_model]
         ranked = [trial for trial in trials if trial.has_two_exchanges and not trial.has_fallen_back]
         self.reference, self.target = _first_of(synchronous or ranked or trials)
         self.ranked = sorted(ranked or [self.reference], key=self.speedup, reverse=True)

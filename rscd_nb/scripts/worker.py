@@ -30,6 +30,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
+from ..base.method_types import AllReduceMethod, Method
 from ..base.signals import outlive_terminal
 from rscd_nb.base.torch_patches import (
     inherited_settings,
@@ -44,6 +45,7 @@ from ..distributed.comm.gradient_ranges import GradientRanges
 from ..distributed.comm.process_group import PeerLost, gather
 from ..distributed.comm.replicas import skip_equal_tensors
 from ..distributed.data_parallel import GossipDataParallel
+from ..distributed.replica.options import method_for_script
 from ..distributed.wrapper.ddp_interface import TorchDDP
 from ..distributed.wrapper.final_mean import ended_with_mean
 from ..launcher.progress import Pace
@@ -78,6 +80,7 @@ class Plan:
     ddp_options: dict[str, Any] = field(default_factory=dict)  # of a method without gossip
     trial: str = ""  # folder of a trial of `rscd compare`; empty: the script runs to its end
     seconds: float = 0.0  # of the trial
+    is_probe: bool = False  # whether the trial sends nothing, and then measures the link
     is_alone: bool = False  # whether the trial is the baseline, without the other machines or workers
     nccl_conflict: str = ""  # why the machines cannot communicate over NCCL; empty: no reason is known
 
@@ -85,6 +88,11 @@ class Plan:
     def name(self) -> str:
         "Of the method."
         return self.method or ("ddp" if self.gossip is None else "gossip")
+
+    @property
+    def resolved(self) -> Method:
+        "The method that the name and the options select."
+        return method_for_script(self.name, **self.gossip or self.ddp_options)
 
 # %% ../../nbs/scripts/worker.ipynb #94ec9264
 def option_name(key: str) -> str:
@@ -195,7 +203,7 @@ class _Watch:
         }
         if self.recorder and self.recorder.device is not None and (self.plan.is_alone or dist.is_initialized()):
             note |= self.recorder.curve()
-            if self.plan.method == "none" and dist.get_world_size() > 1:
+            if self.plan.is_probe and dist.get_world_size() > 1:
                 note |= measure_line(self.recorder.device)
                 note["earlier"] = self.recorder.earlier
             everyone = gather(note) if dist.is_initialized() else [note]
@@ -265,12 +273,13 @@ def _watch_models(plan: Plan) -> _Watch:
         return settings["rscd"]
     outlive_terminal()
     watch = settings["rscd"] = _Watch(plan)
+    keeps_ddp = plan.resolved == AllReduceMethod() and not plan.is_probe
     if plan.gossip is not None:
         gossip_in_place(method=plan.name, **plan.gossip)
-    elif plan.name != "ddp":
-        average_in_place(plan.name, **plan.ddp_options)
+    elif not keeps_ddp:
+        average_in_place(plan.resolved, plan.is_probe)
     if plan.method:
-        overrule_script(plan.method, (plan.gossip or {}).get("sync_every") == "auto")
+        overrule_script(plan.resolved)
     for kind in (DistributedDataParallel, GossipDataParallel, TorchDDP):
         wrap_ddp_init(kind, partial(_make_and_tell, watch))
         if plan.nccl_conflict:
@@ -279,7 +288,7 @@ def _watch_models(plan: Plan) -> _Watch:
         wrap_collective("init_process_group", partial(init_without_nccl, plan.nccl_conflict))
     if plan.is_alone:
         wrap_collective("init_process_group", init_alone)
-    if plan.name != "ddp" or plan.save_mean or plan.trial:
+    if not keeps_ddp or plan.save_mean or plan.trial:
         register_optimizer_step_pre_hook(partial(_refuse_sharded, watch))
     register_optimizer_step_post_hook(watch.stepped)
     if plan.trial:

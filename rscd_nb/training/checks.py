@@ -26,6 +26,7 @@ from ..algorithms.optimizer_probes import check_arrangement, suit_format_to_opti
 from ..algorithms.registry import check_strategy, check_train_params, check_unused_keys, strategy_for
 from ..algorithms.simulate import check_memory, free_memory
 from ..base.dependencies import require_decent_dp
+from ..base.method_types import DecentDPMethod
 from ..base.storage import best_effort, make_folder
 from ..config import Config, TrainConfig, last_name
 from ..core import UserError, check_folder, is_own
@@ -191,7 +192,7 @@ def _check_model_in_strategy(t: TrainConfig, n_classes: int, workers: int, per_n
     check_batch_norms(model := make_model(t, n_classes), t, workers)
     if t.sync_bn:
         check_fixed_layers(model, t)
-    is_decent_dp = t.strategy == "decent-dp" and workers > 1
+    is_decent_dp = isinstance(t.method, DecentDPMethod) and workers > 1
     if is_decent_dp and has_custom_layers(model) and replaces_weights(model, torch.zeros(2, 3, t.crop, t.crop)):
         raise part_error(t, "model", "assigns to p.data, which decent-dp would not send", "set train.strategy=gossip")
     if is_own(t.optimizer):

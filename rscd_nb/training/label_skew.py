@@ -21,6 +21,7 @@ from ..algorithms.rule_strategy import RuleParallel
 from ..algorithms.shared_statistics import WorkerWeights, batch_norms, workers_per_turn
 from ..algorithms.simulate import Simulated
 from ..algorithms.strategy import Parallel
+from ..base.method_types import DDPMethod, DiLoCoMethod, DiLoCoStreamMethod, GossipMethod, StreamMethod
 from ..base.methods import keeps_loss_weights
 from ..config import TrainConfig
 from ..core import UserError, is_own
@@ -126,11 +127,12 @@ def can_weight_means(parallel: Parallel) -> bool:
     "Whether a strategy averages replicas, and can weight them."
     cfg, first = parallel.cfg, _replicas(parallel)[0]
     if not isinstance(first, Gossip):
-        return cfg.strategy == "allreduce" and parallel.replicas_differ
+        return isinstance(cfg.method, DDPMethod) and parallel.replicas_differ
     if cfg.between == "machines":  # `check_skew_settings` has refused the others
         return True
-    is_weighted = cfg.strategy == "diloco" or (cfg.strategy == "gossip" and _has_pairs(first.topology))
-    return is_weighted and not _has_plain_means(cfg)
+    if isinstance(cfg.method, GossipMethod | StreamMethod):
+        return _has_pairs(first.topology) and not _has_plain_means(cfg)
+    return isinstance(cfg.method, DiLoCoMethod | DiLoCoStreamMethod) and not _has_plain_means(cfg)
 
 
 def _weight_means(parallel: Parallel, groups: Sequence[np.ndarray]) -> None:
@@ -202,7 +204,8 @@ def suggest_sync_bn(model: nn.Module, cfg: TrainConfig, counts: np.ndarray) -> N
 def suggest_more_rounds(parallel: Parallel) -> None:
     "Warn if a step of gossip with corrected statistics does not average all machines."
     cfg = parallel.cfg
-    if (cfg.sync_bn, cfg.strategy, cfg.between, cfg.topology) != ("corrected", "gossip", "machines", "one-peer-exp"):
+    is_gossip = isinstance(cfg.method, GossipMethod | StreamMethod)
+    if not is_gossip or (cfg.sync_bn, cfg.between, cfg.topology) != ("corrected", "machines", "one-peer-exp"):
         return
     machines = len(parallel.machines or _replicas(parallel))
     if (rounds := (machines - 1).bit_length()) > (cfg.rounds_per_step if cfg.order == "atc" else 0):

@@ -8,8 +8,8 @@ __all__ = ['default_topology']
 # %% ../../../nbs/distributed/replica/options.ipynb #4920a88a
 import math
 import os
-from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass, fields
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, fields, replace
 from numbers import Integral, Real
 from typing import Any
 
@@ -18,7 +18,8 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from ...base.methods import OTHER_NAMES, PUBLISHED_OUTER_STEP, suited_outer_step
+from ...base.method_types import AllReduceMethod, GossipMethod, LocalSGDMethod, Method, StreamMethod, method_of
+from ...base.methods import METHODS, OTHER_NAMES, PUBLISHED_OUTER_STEP, MethodSpec, suited_outer_step
 from ...core import UserError
 from ..comm.replicas import shared_parameters, trained_parameters
 from ..comm.transport import backend_for, check_unlike
@@ -88,6 +89,40 @@ def check_takes_rank(compression: str) -> None:  # raises UserError
     if compression in WIRES | STREAM_BITS and compression != "lowrank":
         raise UserError(f"compression_rank has no effect with compression {compression}; omit it, or choose lowrank.")
 
+# %% ../../../nbs/distributed/replica/options.ipynb #77fd6607
+STREAM_OPTIONS = {"overlap", "outer_lr", "outer_momentum"}
+
+
+def find_method(name: str) -> MethodSpec:  # raises UserError
+    "Look up a row of the table of methods."
+    if name not in METHODS:
+        raise UserError(f"there is no method {name!r}; choose among {', '.join(sorted(METHODS))}.")
+    return METHODS[name]
+
+
+def with_defaults(name: str, options: Mapping[str, Any]) -> dict[str, Any]:
+    "Complete a script's options with the defaults of the named method."
+    if options.get("sync_every") == "auto":
+        return {"compression": "int2", **options}
+    return {**find_method(name).defaults, **options}
+
+
+def method_for_script(name: str, /, **options: Any) -> Method:  # raises UserError
+    "Return the method that `parallelize` or `rscd run` trains with."
+    renamed = {OTHER_NAMES.get(key, key): value for key, value in with_defaults(name, options).items()}
+    keys = find_method(name).settings | renamed
+    given = {key: value for key, value in keys.items() if value is not None}
+    match method := method_of(keys):
+        case Method(streams=False) if keys.get("sync_every") == "auto":
+            raise UserError(f"sync_every auto is for gossip and diloco, not for {name}; give a number of steps.")
+        case LocalSGDMethod():
+            return method_of(keys | {"strategy": "diloco"})
+        case AllReduceMethod(between="machines"):
+            return replace(method, wire=keys.get("wire", "bf16"))
+        case GossipMethod() if given.keys() & STREAM_OPTIONS:
+            return StreamMethod(**{f.name: given[f.name] for f in fields(StreamMethod) if f.name in given})
+    return method
+
 # %% ../../../nbs/distributed/replica/options.ipynb #8827d4d8
 @dataclass
 class GossipOptions:
@@ -107,14 +142,15 @@ class GossipOptions:
     outer_momentum: float | None = PUBLISHED_OUTER_STEP["outer_momentum"]  # both None: the default outer step
     fragments: int = 1
     overlap: int = 0
-    streams: bool = False  # whether a fragment is sent in every step
+    streams: bool = False  # as `Method.streams`
     is_auto: bool = False  # whether their schedule is measured; `sync_every="auto"` sets both
     exchange: str = "all-gather"  # of DiLoCo's quantized changes
     is_diloco: bool = False  # or local SGD; with `auto`, it streams
 
     def __post_init__(self) -> None:
+        self.streams |= method_for_script("gossip", sync_every=self.sync_every, compression=self.compression).streams
         if self.sync_every == "auto":
-            self.sync_every, self.streams, self.is_auto = 1, True, True
+            self.sync_every, self.is_auto = 1, True
         self.order = self.order or default_order(self.between, self.rounds_per_step)
 
     @classmethod
@@ -124,16 +160,15 @@ class GossipOptions:
         return cls(**{name: getattr(cfg, OTHER_NAMES.get(name, name)) for name in names})
 
     def set_stream(self, **given: Any) -> None:  # raises UserError
-        "Take gossip's `overlap`, `outer_lr` and `outer_momentum`. Any of them selects a stream, as does `sparse`."
+        "Take gossip's `overlap`, `outer_lr` and `outer_momentum`, which may select a stream."
         given = {name: value for name, value in given.items() if value is not None}
-        if self.compression == "sparse" and not self.is_auto:
-            vars(self).update({"outer_lr": None, "outer_momentum": None} | given, streams=True)
-        elif given:
-            if self.is_auto:
-                raise UserError(f"sync_every='auto' chooses {min(given)} itself; omit it, or give a number of steps.")
+        if self.is_auto and given:
+            raise UserError(f"sync_every='auto' chooses {min(given)} itself; omit it, or give a number of steps.")
+        if not self.is_auto and method_for_script("gossip", compression=self.compression, **given).streams:
             check_count("sync_every", self.sync_every)
-            is_fixed = given.keys() - {"overlap"}
-            self.outer_lr, self.outer_momentum = suited_outer_step(self.sync_every) if is_fixed else (None, None)
+            self.outer_lr = self.outer_momentum = None
+            if given.keys() - {"overlap"} and self.compression != "sparse":
+                self.outer_lr, self.outer_momentum = suited_outer_step(self.sync_every)
             vars(self).update(given, streams=True)
 
     def check_stream(self) -> None:  # raises UserError
