@@ -11,8 +11,8 @@ import os
 import signal
 import stat
 import sys
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Generator, Mapping
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -72,6 +72,27 @@ def defer_stop(file: Path, number: int, _frame: object) -> None:
     "A signal handler that leaves the stop to the workers."
     deferred_stops.append(number)
     file.touch()
+
+# %% ../../nbs/base/signals.ipynb #b8dccc06
+@contextmanager
+def signal_handlers(handlers: Mapping[signal.Signals, Any]) -> Generator[None]:
+    "Set signal handlers for the block, and restore the earlier ones whatever was set meanwhile."
+    before = {number: signal.signal(number, handler) for number, handler in handlers.items()}
+    try:
+        yield
+    finally:
+        for number, handler in before.items():
+            signal.signal(number, handler)
+
+
+@contextmanager
+def signals_blocked(*numbers: signal.Signals) -> Generator[None]:
+    "Block signals in this thread. Those that arrive meanwhile are delivered after the block."
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
+    try:
+        yield
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 # %% ../../nbs/base/signals.ipynb #7847f90a
 def _write_or_drop(write: Callable[[bytes], int], data: bytes) -> int:

@@ -24,6 +24,7 @@ from typing import NamedTuple
 import numpy as np
 from loguru import logger
 
+from ..base.signals import signals_blocked
 from .damage import is_damaged
 from .images import Look, look_into, read_header
 from .windows import Cropping
@@ -144,11 +145,8 @@ def serve() -> None:
 def _start_reader(stream: socket.socket) -> subprocess.Popen:
     command = [sys.executable, "-P", "-c", "from rscd_nb.data.readers import serve; serve()"]
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(map(str, sys.path)), "OPENBLAS_NUM_THREADS": "1"}
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGHUP})
-    try:  # the process inherits the mask
+    with signals_blocked(signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGHUP):  # the process inherits the mask
         return subprocess.Popen(command, stdin=stream.fileno(), stdout=subprocess.DEVNULL, env=environment)
-    finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 # %% ../../nbs/data/readers.ipynb #a5edea1e
 class _Reader:

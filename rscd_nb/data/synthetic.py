@@ -15,10 +15,10 @@ import json
 import os
 import signal
 import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor, as_completed
 from concurrent.futures.process import BrokenProcessPool
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from functools import lru_cache
 from importlib import import_module
@@ -29,6 +29,7 @@ from threading import current_thread, main_thread
 import numpy as np
 from PIL import Image, ImageFilter
 
+from ..base.signals import signal_handlers
 from ..core import UserError, cores, nearest
 from .rscd import CLASSES, COUNTS, surface
 from ..base.torch_patches import main_not_imported
@@ -594,17 +595,11 @@ def _write_images(
     return len(jobs)
 
 # %% ../../nbs/data/17_synthetic.ipynb #e2b93617
-@contextmanager
-def _deaf_children() -> Iterator[None]:
+def _deaf_children() -> AbstractContextManager:
     "Have processes that are started here ignore Ctrl-C: who started them ends them, and each would print a traceback."
     if current_thread() is not main_thread():  # signals are the main thread's
-        yield
-        return
-    before = signal.signal(signal.SIGINT, signal.SIG_IGN)
-    try:
-        yield
-    finally:
-        signal.signal(signal.SIGINT, before)
+        return nullcontext()
+    return signal_handlers({signal.SIGINT: signal.SIG_IGN})
 
 
 def _write_all(folder: Path, jobs: list[tuple[str, str, int]], seed: int, workers: int):

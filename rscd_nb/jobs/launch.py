@@ -24,7 +24,7 @@ from pathlib import Path
 import cloudpickle
 from loguru import logger
 
-from ..launcher.agent import error_in, how_it_ended, loopback_variables, run_agent, signal_handlers, threads_each
+from ..launcher.agent import error_in, how_it_ended, loopback_variables, run_agent, threads_each
 from ..launcher.cluster import Cluster
 from ..config import Config, read_config, save_config
 from ..base.console import log_stream_name
@@ -38,7 +38,7 @@ from .stopped import mention_stopped
 from .processes import Kernel, adopt, call, execute_notebook, save_if_possible, set_title, start_forkserver
 from ..base.locks import EXPIRY
 from ..base.run_files import read_record
-from ..base.signals import StopAsked, defer_stop, stop_signals
+from ..base.signals import StopAsked, defer_stop, signal_handlers, stop_signals
 from ..base.storage import TRANSIENT, StorageError, best_effort, glob, is_file, retry, storage_errors
 from ..training.folder_lock import hold_folder, share_folder
 from ..training.identity.run_code import has_other_model, log_edits, stored_deviations, warn_of_unused_edits

@@ -12,17 +12,16 @@ import os
 import signal
 import sys
 import tempfile
-import threading
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from importlib import import_module
 from multiprocessing import forkserver, resource_tracker, util
 from pathlib import Path
 
 import cloudpickle
 
-from ..core import UserError, cores, die_with_parent, fast_imports, prctl, write_atomic
+from ..core import UserError, die_with_parent, fast_imports, prctl, write_atomic
 from ..launcher.agent import threads_asked_for
-from ..base.signals import end_if_asked
+from ..base.signals import end_if_asked, signals_blocked
 from ..base.storage import best_effort
 from ..base.torch_patches import can_fork_forkserver, fork_forkserver, module_replaced
 
@@ -92,33 +91,19 @@ def _launchers_folder() -> str:  # empty without one, or if its path is too long
     return folder if len(os.fsencode(folder)) <= 50 and os.access(folder, os.W_OK | os.X_OK) else ""
 
 # %% ../../nbs/jobs/51_processes.ipynb #bcae5e4d
-@contextmanager
-def _temporary_files_in(folder: str):
-    before, tempfile.tempdir = tempfile.tempdir, folder
-    try:
-        yield
-    finally:
-        tempfile.tempdir = before
-
-# %% ../../nbs/jobs/51_processes.ipynb #df61c910
-def _start_tracker() -> None:
-    "Start Python's resource tracker deaf to what a cluster sends to all processes of a job: it would die, and its successor complain of each semaphore."
-    blocked = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGUSR1, signal.SIGHUP})  # inherited; what comes meanwhile is heard afterwards
-    try:
-        resource_tracker.ensure_running()
-    finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
-
-
 def start_forkserver(
     clean: bool = False,  # this process has computed nothing yet (a model in channels_last is enough), and started no thread: it imports, and the forkserver is forked from it
     modules: tuple[str, ...] = _HEAVY,  # to import, where it is clean
 ) -> None:
     "Have the forkserver begin to import, unless it is there already; it ends with this process."
-    with _temporary_files_in(short_folder()):
+    tempfile.tempdir, before = short_folder(), tempfile.tempdir
+    try:
         util.get_temp_dir()  # chooses, once, where the forkserver's socket is
+    finally:
+        tempfile.tempdir = before
     multiprocessing.get_context("forkserver").set_forkserver_preload(["rscd_nb.jobs.processes"])
-    _start_tracker()
+    with signals_blocked(signal.SIGUSR1, signal.SIGHUP):  # a cluster sends them to all processes of a job: the tracker would die, and its successor complain of each semaphore
+        resource_tracker.ensure_running()
     if clean and can_fork_forkserver():
         _import_all(modules)
         end_if_asked()
@@ -139,9 +124,8 @@ def adopt(
     own = {name: value for name, value in os.environ.items() if name.startswith(_OF_TORCHRUN)}
     os.environ.clear()
     os.environ.update(environment | own)
-    blocked = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})  # in the threads that torch starts here: they would take it from the one of `obey_parent`
-    torch.set_num_threads(threads_asked_for() or torch.get_num_threads())
-    signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
+    with signals_blocked(signal.SIGTERM):  # in the threads that torch starts here: they would take it from the one of `obey_parent`
+        torch.set_num_threads(threads_asked_for() or torch.get_num_threads())
     np.random.seed()  # all forks have the forkserver's generator
     tempfile.tempdir = None  # TMPDIR may be another
     multiprocessing.set_start_method(None, force=True)  # this process's own children, such as a DataLoader's, start as Python has it
@@ -276,18 +260,14 @@ class Unfailing:
         text: str,  # lost if the stream is gone
     ) -> int:
         "Write if that is possible."
-        try:
+        with suppress(OSError, ValueError):
             self._stream.write(text)
-        except (OSError, ValueError):
-            pass
         return len(text)
 
     def flush(self) -> None:
         "Flush if that is possible."
-        try:
+        with suppress(OSError, ValueError):
             self._stream.flush()
-        except (OSError, ValueError):
-            pass
 
     def __getattr__(self, name: str):
         return getattr(self._stream, name)

@@ -15,11 +15,12 @@ import subprocess
 import sys
 import tempfile
 import time
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
+from ..base.signals import signal_handlers
 from ..core import UserError, prctl, write_atomic
 from ..launcher.connection import free_ports
 
@@ -156,8 +157,9 @@ def slurm_lab(
             *([_path("slurmd"), "-D", "-c", "-N", f"n{i + 1}"] for i in range(nodes)),
         ]
         daemons: list[subprocess.Popen] = []
-        before = {s: signal.signal(s, lambda *_: sys.exit(143)) for s in (signal.SIGTERM, signal.SIGHUP)}  # so that the daemons go when a terminal, a shell or a cluster ends this process
-        try:
+        exits = dict.fromkeys((signal.SIGTERM, signal.SIGHUP), lambda *_: sys.exit(143))  # so that the daemons go when a terminal, a shell or a cluster ends this process
+        with signal_handlers(exits), ExitStack() as stack:
+            stack.callback(_stop, lab, daemons)
             for command in commands:
                 with open(folder / f"{Path(command[0]).name}.out", "a") as out:
                     daemons.append(subprocess.Popen(command, env=lab.environment, stdout=out, stderr=out, stdin=subprocess.DEVNULL, preexec_fn=partial(prctl, 1, signal.SIGTERM)))
@@ -166,10 +168,6 @@ def slurm_lab(
             if not _until(lab.idle, 60):
                 raise UserError(f"the nodes did not come up; slurmctld's last output: {(folder / 'slurmctld.out').read_text().strip()[-300:]}")
             yield lab
-        finally:
-            _stop(lab, daemons)
-            for s, handler in before.items():
-                signal.signal(s, handler)
 
 # %% ../../nbs/jobs/54_slurmlab.ipynb #262e1007
 def _stop(lab: SlurmLab, daemons: list[subprocess.Popen]) -> None:
@@ -196,9 +194,8 @@ def main() -> None:
         with slurm_lab(nodes=4, cpus=32, gpus=gpus) as lab:
             print(lab.run("sinfo").stdout)
             print("Try: rscd data synthetic data/synthetic; sbatch slurm/cpu.sh config/data/synthetic.toml config/train/quick_decent.toml --set train.epochs=1; squeue; rscd runs --watch\nThe laboratory stops with this shell (exit).")
-            before = signal.signal(signal.SIGINT, lambda *_: None)  # Ctrl-C is the shell's; SIG_IGN would be its programs', too
-            subprocess.run([os.environ.get("SHELL", "/bin/sh")], env=lab.environment | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"})
-            signal.signal(signal.SIGINT, before)
+            with signal_handlers({signal.SIGINT: lambda *_: None}):  # Ctrl-C is the shell's; SIG_IGN would be its programs', too
+                subprocess.run([os.environ.get("SHELL", "/bin/sh")], env=lab.environment | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"})
     except UserError as e:
         sys.exit(f"rscd: {e}")
 

@@ -15,25 +15,12 @@ from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any
 
-from ..base.signals import stop_signals
+from ..base.signals import signal_handlers, stop_signals
 from ..base.torch_patches import main_not_imported
 from ..core import UserError, cores, environment_with, interface_variables
 from .cluster import Cluster
 from .connection import listen, own_addresses
 from .outcome import Interrupted
-
-# %% ../../nbs/launcher/agent.ipynb #7142e8c1
-@contextmanager
-def signal_handlers(
-    handlers: dict[signal.Signals, Any],  # by signal
-) -> Generator[None]:
-    "Set signal handlers for the block, and restore the earlier ones whatever was set meanwhile."
-    before = {number: signal.signal(number, handler) for number, handler in handlers.items()}
-    try:
-        yield
-    finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)
 
 # %% ../../nbs/launcher/agent.ipynb #c7d75673
 def threads_asked_for() -> int:  # 0: nothing is said

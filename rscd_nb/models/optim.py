@@ -12,7 +12,7 @@ from importlib.util import find_spec
 
 import torch
 from torch import Tensor, nn
-from torch.optim import SGD, Adam, AdamW, Optimizer
+from torch.optim import SGD, AdamW, Optimizer
 
 from ..config import SHARED, TrainConfig
 from ..base.dependencies import require_decent_dp

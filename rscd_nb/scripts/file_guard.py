@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from ..base.locks import Lock
+from ..base.signals import signal_handlers
 from .file_changes import ChangeServer, can_intercept
 from .rollback import HEARTBEAT, NotRestored, Rollback
 from .saved_files import Journal
@@ -29,12 +30,8 @@ from .saved_files import Journal
 def _signals_deferred() -> Generator[None]:
     received = []
     numbers = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1)
-    handlers = {number: signal.signal(number, lambda number, _: received.append(number)) for number in numbers}
-    try:
+    with signal_handlers(dict.fromkeys(numbers, lambda number, _: received.append(number))):
         yield
-    finally:
-        for number, handler in handlers.items():
-            signal.signal(number, handler)
     for number in dict.fromkeys(received):
         signal.raise_signal(number)
 

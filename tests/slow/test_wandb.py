@@ -20,10 +20,10 @@ from own_parts import write_project
 from wandb.sdk.lib.config_util import save_config_file_from_dict
 from wandb_server import WandbServer, serving
 
+from rscd_nb.base.signals import signal_handlers
 from rscd_nb.config import Config, load_config
 from rscd_nb.core import Stopped, read_jsonl
 from rscd_nb.jobs.slurmlab import slurm_lab
-from rscd_nb.launcher.agent import signal_handlers
 from rscd_nb.training import wandb_log
 from rscd_nb.training.train import train
 from rscd_nb.training.trainer import Trainer
