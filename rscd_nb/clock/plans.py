@@ -300,7 +300,7 @@ def _rule(job: Job, topology: Topology) -> Iterator[list[Event]]:
         yield events
 
 
-def _eager_diloco(job: Job, _: Topology) -> Iterator[list[Event]]:
+def _eager_diloco(job: Job, _topology: Topology) -> Iterator[list[Event]]:
     every, wire, fragments = job.cfg.sync_every, job.cfg.wire, job.cfg.fragments
     sizes = {tuple(range(job.workers)): round(job.shapes.parameters * STREAM_BITS[wire] / 8 / fragments)}
     for step in count(1):
