@@ -39,6 +39,7 @@ website:
           - base/randomness.ipynb
           - base/method_types.ipynb
           - base/methods.ipynb
+          - base/labels.ipynb
           - base/signals.ipynb
           - base/migrations.ipynb
           - base/run_files.ipynb

@@ -6,7 +6,7 @@ from invented_runs import invent, write
 
 from rscd_nb.algorithms.registry import check_unused_keys
 from rscd_nb.analysis.row_styles import row_styles
-from rscd_nb.base.methods import LOOKS
+from rscd_nb.base.methods import METHODS
 from rscd_nb.config import Config, DataConfig, TrainConfig
 from rscd_nb.core import UserError
 from rscd_nb.reporting.run_set import load_run_set
@@ -29,7 +29,7 @@ def test_tables_method_and_figures_agree(tmp_path):
     text = "\n".join(block for block in methods_section(report) if isinstance(block, str)).lower()
     assert all(f"**{name.lower()}**" in text for name in NAMED)
     colors = {name: style["color"] for name, style in row_styles(report.rows).items()}
-    assert colors["local SGD"] == LOOKS["local-sgd"].colours[0] and colors["DDP"] not in LOOKS["allreduce"].colours
+    assert colors["local SGD"] == METHODS["local-sgd"].colours[0] and colors["DDP"] not in METHODS["ddp"].colours
 
 
 @pytest.mark.parametrize(

@@ -24,8 +24,8 @@ from rscd_nb.analysis.factors import (
 )
 from .runs import Run, Setting, grouped, top1_gains
 from .statistics import interval
-from ..base.methods import in_words
-from ..benchmarks.bench import method_words
+from ..base.labels import Label, Term
+from ..benchmarks.bench import bench_label
 from ..core import UserError
 
 # %% ../../nbs/analysis/compare.ipynb #fb8f33a1
@@ -40,24 +40,24 @@ def _difference(row: Row, other: Row, ignored: Collection[str]) -> str:
     return ", ".join(filter(None, words))
 
 
-def _names(namesakes: Sequence[Row], first: Row) -> dict[Row, str]:
-    "A name for each row of one method. Bookkeeping keys appear only if nothing else tells the rows apart."
+def _labels(namesakes: Sequence[Row], first: Row) -> dict[Row, Label]:
+    "A label for each row of one method. Bookkeeping keys appear only if nothing else tells the rows apart."
     differences = {row: _difference(row, first, ("lr", "unused", *BOOKKEEPING)) for row in namesakes}
     if len({*differences.values()}) < len(namesakes):
         differences = {row: _difference(row, first, ["lr"]) for row in namesakes}
-    name = in_words(first.runs[0].rule)
-    return {row: f"{name} ({words})" if words else name for row, words in differences.items()}
+    label = first.runs[0].label
+    return {row: label.extended(Term(f"({words})", words)) if words else label for row, words in differences.items()}
 
 
 def named_methods(
     rows: Sequence[Row],  # of one of the `comparisons`
     baseline: Row,  # its first
-) -> dict[str, Row]:  # in the order of the rows
-    "Each method at its best learning rate, by name. Those in which a seed diverged are left out."
+) -> dict[Label, Row]:  # in the order of the rows
+    "Each method at its best learning rate. Those in which a seed diverged are left out."
     best = at_best_rates(rows)
     rows, names = [row for row in rows if row in best and not row.diverged], {}
-    for namesakes in grouped(rows, lambda row: in_words(row.runs[0].rule)):
-        names |= _names(namesakes, max(namesakes, key=lambda row: (row is baseline, len(row.runs), row.top1)))
+    for namesakes in grouped(rows, lambda row: row.runs[0].label.key):
+        names |= _labels(namesakes, max(namesakes, key=lambda row: (row is baseline, len(row.runs), row.top1)))
     return {names[row]: row for row in rows}
 
 # %% ../../nbs/analysis/compare.ipynb #fe5f0b86
@@ -99,7 +99,7 @@ def outcomes(
     for comparison in comparisons(rows_of(runs)):
         for rows in grouped(comparison, lambda row: row.hardware):  # which has columns, and is in no name
             methods = named_methods(rows, comparison[0])
-            lines += [_outcome(name, row, comparison[0]) for name, row in methods.items()]
+            lines += [_outcome(label.key, row, comparison[0]) for label, row in methods.items()]
     return pd.DataFrame(lines)
 
 # %% ../../nbs/analysis/compare.ipynb #f2baeb38
@@ -109,7 +109,7 @@ def step_times(
     "Median seconds of a step, and the same as a multiple of computing alone."
     rows = pd.DataFrame(bench["rows"])
     rows = rows.assign(
-        method=rows["method"].map(lambda name: method_words(bench["methods"][name])),
+        method=rows["method"].map({name: bench_label(method).key for name, method in bench["methods"].items()}),
         speed=rows["mbit"].fillna(np.inf),
         workers=rows.get("workers", bench.get("workers")),
         latency=rows.get("asked", bench.get("latency", 0.0)),

@@ -10,7 +10,7 @@ import base64
 import html
 import io
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -26,8 +26,9 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import MaxNLocator
 
 from .legends import run_labels
+from .row_styles import line_styles
 from .runs import Run, grouped, load_diverged, load_runs, read_metrics
-from ..base.methods import explain_name, in_words, line_styles
+from ..base.labels import OWN_COLOURS, colour_of
 from ..base.run_files import read_record
 from ..config import TrainConfig, read_toml
 from ..core import UserError
@@ -181,7 +182,7 @@ _AXES = (
 
 def draw_curves(
     runs: dict[str, list[dict]],  # lines of metrics.jsonl, by name
-    methods: dict[str, str] | None = None,  # key of each run's method, by name; None: a colour for each run
+    colours: Sequence[str] = (),  # of the runs' methods; empty: a colour for each run
 ) -> Figure:
     "Training loss, validation top-1 over epochs and over time, and the workers' distance."
     fig = _Picture(figsize=(10, 5.4 + 0.22 * -(-len(runs) // 2)), layout="constrained")
@@ -190,10 +191,7 @@ def draw_curves(
         ax.set(xlabel=x, ylabel=y)
         ax.grid(color="0.92")
     axes[1].xaxis.set_major_locator(MaxNLocator(integer=True, min_n_ticks=1))
-    if methods:
-        styles = [*line_styles([f"{methods[name]}, {k}" for k, name in enumerate(runs)]).values()]
-    else:
-        styles = [{"color": colour} for colour in sns.color_palette("magma", len(runs))]
+    styles = line_styles(colours or sns.color_palette("magma", len(runs)).as_hex())
     for (name, lines), style in zip(runs.items(), styles, strict=True):
         for ax, (x, y) in zip(axes, _four_curves(lines), strict=True):
             mark = "o" if len(x) < 30 else None
@@ -219,14 +217,14 @@ def _label(state: dict) -> str:
     return f"{state['run']}: {state['state']}, epoch {state['epoch']}{score}"
 
 
-def _method_of(folder: Path) -> str:
-    "The key of a run's method; empty if its settings cannot be read."
+def _colour_of(folder: Path) -> str:
+    "The colour of a run's method; that of custom strategies if its settings cannot be read."
     try:
         file = folder / "config.toml"
         config = read_toml(file, "configuration") if file.is_file() else read_record(folder / "record.json")["config"]
-        return in_words(TrainConfig.from_stored(config["train"]).model_dump(mode="json"))
+        return colour_of(TrainConfig.from_stored(config["train"]).method)
     except UserError, OSError, KeyError, TypeError, ValueError:
-        return ""
+        return OWN_COLOURS[0]
 
 
 def _pick(states: list[dict], chosen: tuple[str, ...]) -> list[str]:
@@ -254,8 +252,8 @@ class _Browser:
         with self.lock:
             folders = [self.runs / name for name in sorted(self.c.chosen.value)]
             chosen = dict(zip(run_labels(folders), folders))
-            methods = {label: _method_of(run) for label, run in chosen.items()}
-            fig = draw_curves({label: read_metrics(run) for label, run in chosen.items()}, methods) if chosen else None
+            colours = [*map(_colour_of, chosen.values())]
+            fig = draw_curves({label: read_metrics(run) for label, run in chosen.items()}, colours) if chosen else None
             _show(self.c, fig, "" if fig else "No run is selected. Click one; hold Ctrl or Shift to select several.")
 
     def look(self, _: Any = None) -> None:
@@ -373,7 +371,7 @@ def advice_panel(
             workers, link = c.workers.value, Link(c.latency.value, c.bandwidth.value * 1e6 / 8)
             answer = advise(of_workers[workers], Machines(c.compute.value, workers, 1, link), c.target.value)
             choice, by_speed = answer.sentences[:2]
-            _show(c, draw_answer(answer), f"{choice} {explain_name(answer.arm.name)} {by_speed}")
+            _show(c, draw_answer(answer), f"{choice} {answer.arm.full.explanation} {by_speed}")
         except UserError as e:
             _show(c, None, str(e))
 

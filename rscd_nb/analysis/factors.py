@@ -16,10 +16,11 @@ from statistics import multimode
 from typing import Any
 
 from .number_format import counted
-from .runs import Run, grouped, method_name, repetitions, seeds_of, table_names
+from .runs import Run, grouped, repetitions, seeds_of
 from .statistics import best_learning_rate, rates_run_with
+from ..base.labels import label_of, short_labels
 from ..base.method_types import AllReduceMethod, CustomMethod, DDPMethod, RuleMethod, method_of
-from ..base.methods import in_words, keeps_loss_weights, plot_order
+from ..base.methods import keeps_loss_weights
 from ..config import OWN, TrainConfig, last_name
 from ..core import parse_network, rate_name
 
@@ -200,25 +201,26 @@ _GENERIC_NAME = re.compile(
 def _given_names(rows: Sequence[Factors]) -> set[str]:
     "The values of `train.name` that name a method."
     namesakes = grouped(rows, lambda row: row["name"])
-    names = [same[0]["name"] for same in namesakes if len({*map(method_name, same)}) == 1]
+    names = [same[0]["name"] for same in namesakes if len({method_of(row).name for row in same}) == 1]
     return {name for name in names if not _GENERIC_NAME.fullmatch(name)}
 
 
-def _method_names(task: Sequence[Factors], given: set[str]) -> dict[int, str]:  # by the `id` of a row's factors
-    "Each row's given or standard name, with the settings that tell its variants apart."
+def _method_names(task: Sequence[Factors], given: set[str]) -> dict[int, tuple[str, ...]]:  # by the factors' `id`
+    "Each row's given or standard name, followed by the settings that tell its variants apart."
     found = {}
     for rows in grouped(task, lambda row: row["name"] in given and row["name"]):
-        names = table_names({in_words(row): row for row in rows})
+        labels = short_labels(map(label_of, rows))
         for row in rows:
-            name, *settings = names[in_words(row)].split(", ")
-            if row["name"] in given:
-                name, settings = row["name"], settings * (len(names) > 1)
-            found[id(row)] = ", ".join([name, *settings])
+            label = labels[label_of(row).key]
+            if row["name"] not in given:
+                found[id(row)] = label.name, *label.settings
+            else:
+                found[id(row)] = (row["name"], *label.settings) if len(labels) > 1 else (row["name"],)
     return found
 
-# %% ../../nbs/analysis/factors.ipynb #9f7d46ff
-def _method_labels(rows: Sequence[Factors], given: set[str]) -> list[str]:
-    "Each row's method, with the settings that tell it from other rows of that method in the same task."
+
+def _method_labels(rows: Sequence[Factors], given: set[str]) -> list[tuple[str, ...]]:
+    "Each row's method, followed by the settings that tell it from other rows of that method in the same task."
     labels = {}
     for task in grouped(rows, lambda row: values_of(row, CONDITION[:-1])):
         names = _method_names(task, given)
@@ -227,7 +229,7 @@ def _method_labels(rows: Sequence[Factors], given: set[str]) -> list[str]:
             for twins in grouped(method, lambda row, keys=keys: values_of(row, (*keys, "split", *HARDWARE))):
                 more = _label_keys(twins, BOOKKEEPING, most=0)
                 for row in twins:
-                    labels[id(row)] = ", ".join(filter(None, (name, described(row, keys + more))))
+                    labels[id(row)] = tuple(filter(None, (*name, described(row, keys + more))))
     return [labels[id(row)] for row in rows]
 
 # %% ../../nbs/analysis/factors.ipynb #3756e90b
@@ -239,10 +241,19 @@ class Row:
     factors: Factors
     condition: str  # labels of the factors that vary among the rows; empty if none does
     hardware: str
-    method: str  # never empty
-    series: str  # the same without the learning rate: a line of a figure
+    method_parts: tuple[str, ...]  # the method's name, then its settings
+    series_parts: tuple[str, ...]  # the same without the learning rate
     name: str  # that the user gave to the method; may be empty
     diverged: list[Run]  # the other seeds
+
+    @property
+    def method(self) -> str:
+        return ", ".join(self.method_parts)
+
+    @property
+    def series(self) -> str:
+        "The name of a line in a figure."
+        return ", ".join(self.series_parts)
 
     @property
     def all_runs(self) -> list[Run]:
@@ -309,8 +320,9 @@ def _in_reading_order(rows: Sequence[Row]) -> list[Row]:
 
     def place(row: Row) -> tuple:
         skew = (1, 0) if math.isnan(row.alpha) else (0, -row.alpha)
-        method = plot_order(row.factors), in_words(row.factors), row.factors["optimizer"], row.name, row.factors["lr"]
-        return skew, row.condition, row.hardware, method, row.method
+        label = label_of(row.factors)
+        method = not isinstance(label.method, DDPMethod), label.key, row.factors["optimizer"], row.name
+        return skew, row.condition, row.hardware, method, row.factors["lr"], row.method
 
     tasks = grouped(sorted(rows, key=place), lambda row: values_of(row.factors, CONDITION[:-1]))
     tasks.sort(key=lambda task: (task[0].factors["max_steps"] is not None, -sum(len(row.all_runs) for row in task)))

@@ -17,33 +17,47 @@ import pandas as pd
 from matplotlib.axes import Axes
 from matplotlib.axis import Axis
 from matplotlib.figure import Figure
+from scipy.optimize import isotonic_regression
 
 from .factors import Row, rows_of
 from .number_format import plain
-from .row_styles import DASHES, row_styles
+from .row_styles import line_styles, row_styles
 from .runs import Run
-from ..base.methods import colour_of_label, label_ends, line_styles
 from ..data.fonts import drawn
 from ..data.partition import shortened
 
 # %% ../../nbs/analysis/figures.ipynb #f904b688
+def spread_out(centers: Sequence[float], heights: float | Sequence[float]) -> list[float]:
+    "Centers of labels, moved as little as possible so that the labels do not overlap."
+    order = np.argsort(centers, kind="stable")
+    sizes = np.broadcast_to(heights, len(order))[order]
+    offsets = np.cumsum(sizes) - sizes / 2
+    return (isotonic_regression(np.take(centers, order) - offsets).x + offsets)[np.argsort(order)].tolist()
+
+
+def _label_ends(ax: Axes) -> None:
+    "Name the curves to the right of the axes, with a thin line from each name to its curve."
+    ends = (ax.transData + ax.transAxes.inverted()).transform([line.get_xydata()[-1] for line in ax.lines])
+    for line, end, place in zip(ax.lines, ends, spread_out([*ends[:, 1]], 0.06), strict=True):
+        colour = line.get_color()
+        arrow = dict(arrowstyle="-", relpos=(0, 0.5), color=colour, lw=0.6, alpha=0.6, shrinkA=0, shrinkB=2)
+        style: dict = dict(color=colour, fontsize=9, va="center", annotation_clip=False, arrowprops=arrow)
+        ax.annotate(str(line.get_label()), end, (1.03, place), "axes fraction", **style)
+
+# %% ../../nbs/analysis/figures.ipynb #22406ab4
 def draw_step_times(
-    rows: pd.DataFrame,  # of `step_times`, with columns `label` and `sending`: time to send over time to compute
+    rows: pd.DataFrame,  # of `step_times`, with `label`, `colour` and `sending`: time to send over time to compute
 ) -> Figure:
     "A step as a multiple of computing alone, against the time that gradients take on the network."
     fig, ax = plt.subplots(figsize=(7.5, 3.4), layout="constrained")
-    ends = []
-    for label, group in rows.groupby("label", sort=False):
-        group = group.sort_values("sending")
-        colour = colour_of_label(str(label))
-        ax.plot(group["sending"], group["ratio"], marker="o", ms=5, lw=1.5, color=colour)
-        ends.append((group["sending"].iloc[-1], group["ratio"].iloc[-1], str(label), colour))
+    for (label, colour), group in rows.sort_values("sending", kind="stable").groupby(["label", "colour"], sort=False):
+        ax.plot(group["sending"], group["ratio"], marker="o", ms=5, lw=1.5, color=colour, label=label)
     ax.set(ylabel="step time / compute time", xscale="log", yscale="log")
     ax.set(xlabel="gradient transfer time / compute time")
     ax.set_ylim(bottom=0.9)
     _plain_ticks(ax)
     ax.grid(alpha=0.3)
-    label_ends(ax, ends, fontsize=9)
+    _label_ends(ax)
     return fig
 
 
@@ -57,14 +71,13 @@ def _plain_ticks(ax: Axes) -> None:
 
 # %% ../../nbs/analysis/figures.ipynb #900f61eb
 def draw_bits(
-    rows: pd.DataFrame,  # of `outcomes`, with the columns `bits` and `label`, which names a curve
+    rows: pd.DataFrame,  # of `outcomes`, with the columns `bits`, `colour` and `label`, which names a curve
 ) -> Figure:
     "Points of top-1 above All-Reduce against bits sent per weight: single runs, and means with 95 % intervals."
     fig, ax = plt.subplots(figsize=(8, 4.2), layout="constrained")
     ax.axhline(0, color="black", lw=0.8)
-    styles = line_styles([*rows["label"].unique()])
-    for label, mine in rows.groupby("label", sort=False):
-        style = styles[str(label)]
+    curves = rows.groupby("label", sort=False)
+    for (label, mine), style in zip(curves, line_styles([*curves["colour"].first()]), strict=True):
         face = style["color"] if style["linestyle"] == "-" else "white"  # variants of a method are hollow
         look: dict = {"color": style["color"], "mfc": face, "marker": "o", "ls": "-" if len(mine) > 1 else "none"}
         ax.errorbar(mine["bits"], mine["gain"], mine["margin"], capsize=3, elinewidth=0.8, label=label, **look)
@@ -110,13 +123,11 @@ def draw_curves(
     fig, axes = plt.subplots(1, len(columns), figsize=(4.6 * len(columns), 3.6), sharey=True, layout="constrained")
     rows, first = rows_of(runs), np.atleast_1d(axes)[0]
     styles = row_styles(rows)
-    colours = [styles[row.series]["color"] for row in rows]
+    looks = line_styles([styles[row.series]["color"] for row in rows])
     for ax, x in zip(np.atleast_1d(axes), columns, strict=True):
         for k, row in enumerate(rows):
             curve = mean_curve(row, x)
-            look: dict = {"marker": "os^Dv"[k % 5], "ms": 3.5, "color": colours[k]}
-            look["linestyle"] = DASHES[colours[:k].count(colours[k]) % len(DASHES)]
-            ax.plot(curve[x], curve["top1"], label=figure_text(row.label), **look)
+            ax.plot(curve[x], curve["top1"], label=figure_text(row.label), marker="os^Dv"[k % 5], ms=3.5, **looks[k])
         ax.set(xlabel=AXIS_LABELS[x])
         ax.grid(alpha=0.3)
     first.set_ylabel(AXIS_LABELS["top1"])

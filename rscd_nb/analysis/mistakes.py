@@ -14,8 +14,8 @@ import numpy as np
 from matplotlib.figure import Figure
 
 from .number_format import plain
-from .runs import Run, method_names
-from ..base.methods import in_words
+from .runs import Run
+from ..base.labels import short_labels
 from ..core import UserError
 from ..data.dataset import RoadData
 from ..data.pipeline import read_dataset
@@ -65,7 +65,7 @@ def draw_astray(
             mistakes = misclassified(run, place, data, most)
         except OSError, UserError:  # the model cannot be loaded
             return None
-        method = plain(method_names(runs)[in_words(run.rule)])
+        method = plain(str(short_labels(run.label for run in runs)[run.label.key]))
         caption = f"Misclassified validation images ({method}, seed {run.seed}), the most confident first."
         if names := names_not_drawn(mistakes, rows=4):
             caption += f" In the figure, {plain(names)}."

@@ -81,3 +81,9 @@ def plain(
     "A name as Markdown shows it letter by letter, in prose, in a table and in HTML."
     marks = r"([\\`*\[\]<>|$&~#@])|(?<!\w)_|_(?!\w)"
     return re.sub(marks, lambda mark: f"\\{mark[0]}", " ".join(text.split()))
+
+# %% ../../nbs/analysis/number_format.ipynb #af02faee
+def in_sentence(name: str, *settings: str) -> str:
+    "A name with its settings, as Markdown."
+    listing = ", ".join(filter(None, settings))
+    return plain(f"{name} ({listing})" if listing else name)

@@ -17,9 +17,10 @@ from matplotlib.figure import Figure
 from .figures import draw_curves
 from .number_format import brief, to_unit
 from .report import write_reports
-from .runs import Run, method_names, read_run
+from .runs import Run, read_run
 from .training_time import arms_of, clock_of, largest_comparison
-from ..base.methods import in_words
+from ..base.labels import short_labels
+from ..base.method_types import AllReduceMethod
 from ..clock.cluster import TCP_PAYLOAD, Link, Machines
 from ..core import parse_rate, rate_name, write_atomic
 from ..data.stand_in import write_missing
@@ -63,15 +64,15 @@ def arm_lines(
     runs: list[Run],  # of one setting, a seed each
 ) -> list[str]:  # one a method, All-Reduce first
     "Final accuracy, training time and traffic."
-    ordered = sorted(runs, key=lambda run: (in_words(run.rule) != "All-Reduce", in_words(run.rule).lower()))
-    names, lines, base = method_names(runs), [], None
-    width = max(map(len, names.values()))
+    ordered = sorted(runs, key=lambda run: (run.label.method != AllReduceMethod(), run.label.key.lower()))
+    names = {key: str(label) for key, label in short_labels(run.label for run in runs).items()}
+    width, lines, base = max(map(len, names.values())), [], None
     for run in ordered:
-        name = in_words(run.rule)
-        parts = [f"{names[name]:{width}}  final top-1 {run.top1:.1f} %"]
+        parts = [f"{names[run.label.key]:{width}}  final top-1 {run.top1:.1f} %"]
         if seconds := run.record["times"]["train_seconds"]:
             parts.append(f"trained in {to_unit(seconds)}" + (f", {_relative_time(base / seconds)}" if base else ""))
-            base = seconds if name == "All-Reduce" else base
+            if run is ordered[0] and run.label.method == AllReduceMethod():
+                base = seconds
         lines.append("; ".join([*parts, f"{run.record['bytes_sent'] / 1e6:,.1f} MB sent per worker"]))
     return lines
 

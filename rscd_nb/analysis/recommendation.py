@@ -33,7 +33,7 @@ from rscd_nb.analysis.training_time import (
     target_of,
     typical,
 )
-from ..base.method_types import DDPMethod, method_of
+from ..base.method_types import DDPMethod
 from ..base.methods import SOONER, is_worth_own_models
 from ..clock.cluster import Machines
 from ..clock.pattern import Exchange, Pattern, Step, blocking
@@ -168,7 +168,7 @@ def _assumptions(rows: list[Row], arms: list[Arm], clocks: dict[str, Clock]) -> 
         said.append(f"Step times are predicted for {which}, without the time to compress and mix.")
     if any(len(search) > 1 for search in rate_searches(rows)):
         said.append("Each method uses the learning rate with its highest final accuracy.")
-    if not any(isinstance(method_of(arm.rule), DDPMethod) and arm.rule["wire"] != "fp32" for arm in arms):
+    if not any(isinstance(arm.full.method, DDPMethod) and arm.runs[0].rule["wire"] != "fp32" for arm in arms):
         said.append("No run compresses gradients: train PowerSGD with --set train.wire=lowrank to compare.")
     if any(arm.changed for arm in arms):
         said.append("Hierarchical All-Reduce uses the accuracy of the All-Reduce runs; its MB are per machine.")

@@ -15,11 +15,14 @@ import numpy as np
 import tomli_w
 from matplotlib.figure import Figure
 
+from .figures import spread_out
 from .number_format import speed_in_words
 from .recommendation import SPEEDS, Answer
+from .row_styles import line_styles
 from .runs import Run
-from .training_time import Arm, configured
-from ..base.methods import line_styles, own_name, settings_line, spread_out
+from .training_time import Arm
+from ..base.labels import settings_line
+from ..base.methods import own_name
 from ..benchmarks.clusters import read_bench
 from ..config import TrainConfig, sized
 from ..core import UserError, write_atomic
@@ -30,15 +33,13 @@ def draw_answer(
 ) -> Figure:
     "Time to target against the bandwidth between nodes, a line an arm; dots were measured."
     curves = answer.curves.loc[:, np.isfinite(answer.curves.iloc[-1])]
-    labels = {arm.name: arm.label for arm in answer.arms}
-    styles = line_styles([*curves])
-    colours = {name: style["color"] for name, style in styles.items()}
+    arms = [arm for arm in answer.arms if arm.name in curves]
     here = answer.machines.between.bandwidth * 8 / 1e6
     fig, ax = plt.subplots(figsize=(9, 4.6), layout="constrained")
-    for name in curves:
-        ax.plot(curves.index, curves[name], lw=2.6 if name == answer.arm.name else 1.4, **styles[name])
-        if name in answer.points:
-            ax.plot(here, answer.points[name], "o", color=colours[name], ms=6)
+    for arm, style in zip(arms, line_styles([arm.full.colour for arm in arms]), strict=True):
+        ax.plot(curves.index, curves[arm.name], lw=2.6 if arm is answer.arm else 1.4, **style)
+        if arm.name in answer.points:
+            ax.plot(here, answer.points[arm.name], "o", color=arm.full.colour, ms=6)
     ax.set(xscale="log", yscale="log", xlim=(SPEEDS[0], SPEEDS[-1]))
     ax.set(xlabel="bandwidth between nodes (Mbit/s)", ylabel="time to target (s)")
     ax.axvline(here, color="0.4", lw=1, ls="--")
@@ -47,9 +48,9 @@ def draw_answer(
     ax.yaxis.set_label_position("right")
     slow_ends = np.log(curves.iloc[0].to_numpy())
     heights = spread_out([*slow_ends], 0.05 * float(np.ptp(np.log(ax.get_ylim()))))
-    for name, height in zip(curves, heights, strict=True):
+    for arm, height in zip(arms, heights, strict=True):
         place, across = (-0.01, np.exp(height)), ("axes fraction", "data")
-        ax.annotate(labels[name], place, xycoords=across, ha="right", va="center", fontsize=8, color=colours[name])
+        ax.annotate(arm.label, place, xycoords=across, ha="right", va="center", fontsize=8, color=arm.full.colour)
     ax.set_title(f"time to {answer.target:.1f} % top-1 accuracy, {answer.machines.workers} workers", fontsize=10)
     ax.grid(alpha=0.3)
     return fig
@@ -67,7 +68,7 @@ _HEADS = {  # of the printed table, where they are not the columns of `Answer.ta
 def _settings_of(arm: Arm) -> str:  # TOML
     "All settings of the arm's runs that are not defaults, for real workers: without simulation and seed."
     left_out = ("simulate", "seed", "wandb", "workers_per_node")
-    train = arm.runs[0].record["config"]["train"] | configured(arm)
+    train = arm.runs[0].record["config"]["train"] | arm.changed
     used = {key: value for key, value in train.items() if key in TrainConfig.model_fields and key not in left_out}
     cfg = TrainConfig.from_stored(used)
     # A stream has other defaults for the last four.
@@ -93,7 +94,7 @@ def answer_text(
     table = answer.table.assign(arm=[arm.label for arm in answer.arms]).rename(columns=_HEADS)
     lines = [
         f"**{answer.sentences[0]}**",
-        f"Runs: {answer.setting}. {settings_line(arm.name for arm in answer.arms)}".rstrip(),
+        f"Runs: {answer.setting}. {settings_line(arm.full for arm in answer.arms)}".rstrip(),
         f"Cluster: {machines.nodes} nodes with {machines.per_node} worker{'s' * (machines.per_node > 1)}, "
         f"{speed_in_words(speed)} and {1000 * machines.between.latency:.3g} ms between them, "
         f"{1000 * machines.compute:.3g} ms of compute per step; "

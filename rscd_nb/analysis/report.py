@@ -35,7 +35,6 @@ from .report_text import insert_values
 from .runs import Run, load_diverged, load_for_report
 from .spreadsheet import runs_csv
 from ..base.files import project_folder
-from ..base.methods import look_of
 from ..base.torch_patches import main_not_imported
 from ..clock.cluster import Scenario
 from ..core import UserError, check_folder, write_atomic
@@ -170,7 +169,7 @@ def _save_notebook(page: Page, reports: Path, name: str) -> None:
 
 def _with_title(text: str, folder: Path, runs: Sequence[Run]) -> str:
     "The page of a user's report, under a title that names its methods and datasets."
-    methods = [*dict.fromkeys(row.name or look_of(row.factors["strategy"]).label for row in rows_of(runs))]
+    methods = [*dict.fromkeys(row.method_parts[0] for row in rows_of(runs))]
     datasets = sorted({run.setting.data for run in runs})
     title = " on ".join(
         listed(names) if len(names) <= 4 else counted(len(names), kind)

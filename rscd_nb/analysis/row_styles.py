@@ -14,8 +14,8 @@ from matplotlib.colors import TABLEAU_COLORS, to_hex, to_rgb
 
 from .factors import Row
 from .runs import grouped
+from ..base.labels import COLOURS, OWN_COLOURS
 from ..base.method_types import method_of
-from ..base.methods import LOOKS, OWN_COLOURS, colour_of_label
 
 # %% ../../nbs/analysis/row_styles.ipynb #aecaf605
 PALETTE = (*OWN_COLOURS, *map(to_hex, TABLEAU_COLORS.values()))
@@ -25,7 +25,7 @@ Styles = dict[str, dict]  # arguments of `plot`, by the series of a row
 
 
 def _usual_colour(row: Row) -> str:
-    return look.colours[0] if (look := LOOKS.get(method_of(row.factors).family)) else ""
+    return COLOURS.get(method_of(row.factors).family, "")
 
 
 def _farthest(taken: Sequence[str]) -> str:
@@ -46,3 +46,8 @@ def row_styles(rows: Sequence[Row]) -> Styles:
         for series, dashes in zip(dict.fromkeys(row.series for row in method), cycle(DASHES)):
             styles[series] = {"color": colour, "linestyle": dashes, "marker": next(markers)}
     return styles
+
+# %% ../../nbs/analysis/row_styles.ipynb #5604d241
+def line_styles(colours: Sequence[str]) -> list[dict]:
+    "Arguments of `plot` for lines of these colors."
+    return [{"color": c, "linestyle": DASHES[colours[:k].count(c) % len(DASHES)]} for k, c in enumerate(colours)]

@@ -10,8 +10,8 @@ import math
 
 import pandas as pd
 
-from .runs import Run, table_names, worker_scores
-from ..base.methods import in_words
+from .runs import Run, worker_scores
+from ..base.labels import label_of, short_labels
 from ..config import TrainConfig
 from ..training.metrics import own_metrics
 
@@ -42,7 +42,7 @@ def runs_table(
         rows.append(
             {
                 "run": record["run"],
-                "method": in_words(rule),
+                "method": label_of(rule).key,
                 "images": setting.data,
                 "split": setting.split,
                 "model": setting.model,
@@ -85,5 +85,6 @@ def runs_csv(
         table[column] = table[column].astype(float).round().astype("Int64")  # empty cells would make them floats
     if labels:
         table.insert(1, "row", table["run"].map({_as_text(run): _as_text(label) for run, label in labels.items()}))
-    names = table_names({in_words(rule): rule for rule in map(_used_settings, runs)}, all_settings=True)
+    short = short_labels((label_of(_used_settings(run)) for run in runs), all_settings=True)
+    names = {key: str(label) for key, label in short.items()}
     return table.assign(method=table["method"].map(names), key=table["method"]).to_csv(index=False)

@@ -16,10 +16,11 @@ import numpy as np
 from .compare import named_methods
 from .factors import Row, comparisons, is_plain_allreduce, rows_of
 from .run_patterns import pattern_of
-from .runs import Run, table_names
+from .runs import Run
 from .statistics import time_to_target
+from ..base.labels import Label, short_labels
 from ..base.method_types import LocalSGDMethod, PowerSGDMethod, method_of
-from ..base.methods import label_of, strategy_key
+from ..benchmarks.bench import MORE_METHODS, bench_label, timed_method
 from ..benchmarks.clusters import kind_of
 from ..clock.cluster import Machines
 from ..clock.pattern import Pattern
@@ -32,10 +33,10 @@ from ..core import UserError
 class Arm:
     "A method with its runs."
 
-    name: str  # in words
+    full: Label  # with all settings
+    label: str  # as it is shown among the other arms
     runs: list[Run]  # at its best learning rate
     changed: dict = field(default_factory=dict)  # settings other than the runs', with which they would learn the same
-    shown: str = ""  # display name among the other arms; empty: the name with all settings
 
     @property
     def rule(self) -> dict:
@@ -43,9 +44,9 @@ class Arm:
         return self.runs[0].rule | self.changed
 
     @property
-    def label(self) -> str:
-        "Its display name."
-        return self.shown or label_of(self.name)
+    def name(self) -> str:
+        "Its key."
+        return self.full.key
 
     @property
     def has_one_model(self) -> bool:
@@ -92,15 +93,16 @@ def arms_of(
         how = "rscd train --train config/train/quick_allreduce.toml --simulate 4"
         raise UserError(f"no run is of plain All-Reduce, so there is nothing to compare with; train one with: {how}")
     methods = named_methods(comparison, comparison[0])
-    shown = table_names({name: row.runs[0].rule for name, row in methods.items()})
-    return [Arm(name, row.runs, shown=shown[name]) for name, row in methods.items()]
+    short = short_labels(methods)
+    return [Arm(label, str(short[label.key]), row.runs) for label, row in methods.items()]
 
 
 def by_machines(
     base: Arm,  # All-Reduce
 ) -> Arm:
-    "DDP by machines. It applies the same mean gradient, but for rounding, so All-Reduce's runs stand for it."
-    return Arm(strategy_key("ddp-machines"), base.runs, {"strategy": "ddp-machines"})
+    "Hierarchical All-Reduce. It applies the same mean gradient, but for rounding, so All-Reduce's runs stand for it."
+    label = bench_label(method := MORE_METHODS["DDP by machines"])
+    return Arm(label, label.name, base.runs, timed_method(method).keys)
 
 # %% ../../nbs/analysis/training_time.ipynb #5a1cb9cb
 def mean_steps_to(runs: Sequence[Run], top1: float) -> float:  # nan: it ends below the target
@@ -135,15 +137,10 @@ def target_of(
     return min(target * float(np.mean(arms[0].top1)), *arms[0].top1)  # all runs of All-Reduce reach it
 
 # %% ../../nbs/analysis/training_time.ipynb #9d93f471
-def configured(arm: Arm) -> dict:
-    "Settings in which a training differs from the arm's runs."
-    return {"wire": "bf16", "between": "machines"} if arm.rule["strategy"] == "ddp-machines" else dict(arm.changed)
-
-
 def arm_pattern(arm: Arm, per_node: int) -> Pattern:  # raises UserError
     "The communication of an arm on machines with so many workers, with the final mean."
     if per_node not in arm._patterns:
-        arm._patterns[per_node] = pattern_of(arm.runs[0], per_node=per_node, **configured(arm))
+        arm._patterns[per_node] = pattern_of(arm.runs[0], per_node=per_node, **arm.changed)
     return arm._patterns[per_node]
 
 # %% ../../nbs/analysis/training_time.ipynb #d8f61149

@@ -25,7 +25,7 @@ class Method:
 
     @property
     def family(self) -> str:
-        "The entry of `methods.LOOKS` that has its colors."
+        "The entry of `labels.COLOURS` that has its color."
         raise NotImplementedError
 
     @property

@@ -24,7 +24,7 @@ import torch.distributed as dist
 import typer
 from tqdm import tqdm
 
-from .bench import METHODS, Journal, Out, announce, bench_names, chosen, circumstances, going_on, interleaved, save_bench, with_settings
+from .bench import METHODS, Form, Journal, Out, announce, bench_labels, bench_names, chosen, circumstances, going_on, interleaved, save_bench, timed_method, with_settings
 from .steps import clock, set_up, slowest, time_steps
 from ..launcher.cluster import Cluster
 from ..config import TrainConfig, load_config, sized
@@ -32,7 +32,7 @@ from ..core import UserError, check_folder, expand
 from ..distributed.comm.transport import swap
 from ..jobs.launch import environment_with, check_gpus, run_workers
 from ..launcher.outcome import RunFailed
-from ..base.methods import colour_of_label, own_name
+from ..base.labels import COLOURS, own_name
 from ..models.resnet50 import find_model, make_model
 from ..jobs.processes import start_forkserver
 from ..algorithms.registry import check_strategy
@@ -62,7 +62,7 @@ def possible(
     methods, left_out = {"compute only": METHODS["compute only"]}, []
     for name in names:
         try:
-            if name not in methods and METHODS[name]["strategy"] != "data-parallel":  # which checks itself
+            if name not in methods and timed_method(METHODS[name]).form is Form.RUN:  # the wrapper checks itself
                 check_strategy(TrainConfig(**base | METHODS[name]), workers, base["workers_per_node"] or per_node)
             methods[name] = METHODS[name]
         except UserError as e:
@@ -342,7 +342,7 @@ def _draw_links(record: dict, ax) -> None:
     "Seconds over bytes, and the fitted lines."
     points = pd.DataFrame(record["links"])
     for link, rows in points.groupby("link", sort=False):
-        colour, marker = {"node": ("#737373", "o"), "between": ("#332288", "s"), "between shared": ("#8C6D31", "D"), "allreduce": (colour_of_label("All-Reduce"), "^")}[link]
+        colour, marker = {"node": ("#737373", "o"), "between": ("#332288", "s"), "between shared": ("#8C6D31", "D"), "allreduce": (COLOURS["allreduce"], "^")}[link]
         ax.scatter(rows["bytes"], rows["seconds"], color=colour, marker=marker, s=18, alpha=0.7, label=LINKS[link])
         if fit := record["fits"].get(link):
             x = np.geomspace(rows["bytes"].min(), rows["bytes"].max(), 50)
@@ -361,13 +361,13 @@ def draw_cluster(
     table, floor = cluster_table(record), record["compute"]["seconds"]
     table, y = table[table["method"] != "compute only"], np.arange(len(record["methods"]) - 1)
     fig, (left, right) = plt.subplots(1, 2, figsize=(10, max(3.2, 1.4 + 0.26 * len(table))), layout="constrained", facecolor="white")
-    labels = table["method"].map(bench_names(record["methods"]))
+    labels = table["method"].map(bench_labels(record["methods"]))
     _draw_links(record, left)
     right.hlines(y, table["low"], table["high"], color="0.3", lw=1)
-    right.scatter(table["seconds"], y, color=labels.map(colour_of_label), s=30, zorder=3)
+    right.scatter(table["seconds"], y, color=[label.colour for label in labels], s=30, zorder=3)
     right.axvline(floor, color="0.45", lw=1, ls="--", label="compute only")
     right.set(xlabel="seconds per step", title=f"{record['workers']} workers, {record['nodes']} node{'s' * (record['nodes'] > 1)}", xlim=(0, None))
-    right.set_yticks(y, labels, fontsize=8)
+    right.set_yticks(y, labels.map(str), fontsize=8)
     right.set_ylim(len(table) - 0.4, -0.6)
     right.legend(fontsize=8)
     right.grid(alpha=0.3)

@@ -13,8 +13,9 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
+from ..base.method_types import DDPMethod, DiLoCoMethod, method_of
 from ..base.run_files import read_bench_record
-from .bench import company
+from .bench import METHODS, Form, company, timed_method
 from ..clock.cluster import TCP_PAYLOAD, Link, Machines
 from ..config import SHARED
 from ..core import UserError, parse_rate, parse_seconds, rate_name
@@ -24,15 +25,17 @@ def kind_of(
     rule: dict,  # settings of a method
 ) -> tuple:
     "Settings by which a method that a bench has timed is known."
-    wire = rule.get("wire", "fp32")
+    rule, form = timed_method(rule)
+    method, wire = method_of(rule), rule.get("wire", "fp32")
     rank = rule.get("wire_rank", 2) if wire == "lowrank" else None
     usual = {"sync_every": 1, "between": "workers", "bucket_mb": None, "sync_bn": None}
-    if rule["strategy"] == "diloco":
+    if isinstance(method, DiLoCoMethod):
         usual |= {"fragments": 1, "overlap": 0, "exchange": "all-gather"}
-    elif rule["strategy"] not in ("allreduce", "ddp-machines"):
+    elif not isinstance(method, DDPMethod):
         usual |= {"topology": "one-peer-exp", "order": "awc", "rounds_per_step": 1, "overlap": 0}
     schedule = [rule.get(key, default) for key, default in usual.items()]
-    return rule["strategy"], wire, rank, rule.get("second_moment") in SHARED, *schedule
+    form = Form.RUN if form is Form.HOOK else form  # a run uses the same hook
+    return form, rule["strategy"], wire, rank, rule.get("second_moment") in SHARED, *schedule
 
 
 def _refuse_noise(record: dict) -> None:  # raises UserError
@@ -93,7 +96,7 @@ def network_machines(
     link = Link(float(mine["latency"].median()) / 2, float(mine["speed"].median()) * 1e6 / 8)  # as in `machines_of`
     nodes = record.get("machines") or record["workers"]  # without machines each worker had a cable of its own
     per_node = record["workers"] // nodes
-    return Machines(seconds[kind_of({"strategy": "none"})], nodes, per_node, link), seconds
+    return Machines(seconds[kind_of(METHODS["compute only"])], nodes, per_node, link), seconds
 
 # %% ../../nbs/benchmarks/clusters.ipynb #e16e7134
 _NEEDED = {  # what a record must hold

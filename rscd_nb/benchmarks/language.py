@@ -28,7 +28,9 @@ from matplotlib.figure import Figure
 from torch import Tensor, nn
 from tqdm import tqdm
 
-from ..base.methods import colour_of_label, label_of
+from ..base.labels import Label, Term
+from ..base.method_types import method_of
+from ..base.methods import settings_of
 from .bench import Journal, Out, announce, circumstances, going_on, save_bench
 from ..core import check_folder, parse_rate, parse_seconds
 from ..distributed.comm.process_group import World, process_group
@@ -226,6 +228,16 @@ def loss_curves(
     return curves.assign(seconds=curves["step"] * curves["label"].map(of_step).fillna(of_step["DDP"]))
 
 
+def _label(record: dict[str, Any], key: str) -> Label:
+    "The label of a record's training."
+    contender = record["methods"]["DDP" if key == _UNHURRIED else key]
+    method = method_of(settings_of(contender["method"], **contender["options"]))
+    label = Label(method, key, method.name)
+    if key == _UNHURRIED:
+        return label.extended(Term("", "with gossip's steps"))
+    return label.extended(Term("", "larger batch")) if contender["batch"] > _Contender.batch else label
+
+
 def final_losses(
     record: dict[str, Any],  # of the bench
 ) -> pd.DataFrame:  # a row for each method, the lowest loss first
@@ -244,11 +256,11 @@ def draw_losses(
     "Validation loss by time: a line through the means of the seeds, and a band from the lowest to the highest."
     figure, axes = plt.subplots(figsize=(9, 4), layout="constrained")
     curves = loss_curves(record)
-    for label in curves[curves["label"] != _UNHURRIED]["label"].unique():
-        loss = curves[curves["label"] == label].groupby("seconds")["loss"].agg(["min", "mean", "max"])
-        colour, style = colour_of_label(label), "--" if "larger batch" in label else "-"
-        axes.fill_between(loss.index, loss["min"], loss["max"], color=colour, alpha=0.2, lw=0)
-        axes.plot(loss["mean"], style, color=colour, marker="o", ms=3, label=label_of(label))
+    for key in curves[curves["label"] != _UNHURRIED]["label"].unique():
+        loss = curves[curves["label"] == key].groupby("seconds")["loss"].agg(["min", "mean", "max"])
+        label = _label(record, key)
+        axes.fill_between(loss.index, loss["min"], loss["max"], color=label.colour, alpha=0.2, lw=0)
+        axes.plot(loss["mean"], "--" if label.settings else "-", color=label.colour, marker="o", ms=3, label=str(label))
     axes.set(xlabel="training time (s)", ylabel="validation loss (nats per character)", xlim=(0, None))
     figure.legend(fontsize=9, loc="outside right upper", frameon=False)
     axes.grid(alpha=0.3)
@@ -273,7 +285,8 @@ def command(
         announce(90 * blocks + 5 * (seeds + 9) * seconds)
         record = _bench_language(*setting, kept=folder / "turns.jsonl")
         losses = final_losses(record)
-        table = losses.assign(method=losses["method"].map(label_of)).to_markdown(index=False, floatfmt=".4g")
+        losses["method"] = [str(_label(record, key)) for key in losses["method"]]
+        table = losses.to_markdown(index=False, floatfmt=".4g")
         saved = save_bench(record, draw_losses(record), out / "language.json", table)
     print(table)
     print(saved)

@@ -4,7 +4,7 @@
 
 # %% auto #0
 __all__ = ['NEAR', 'likely_step', 'bench_network', 'expected_seconds', 'network_table', 'network_markdown', 'draw_network',
-           'step_ratios', 'step_ratio', 'step_seconds', 'command']
+           'command']
 
 # %% ../../nbs/benchmarks/63_netbench.ipynb #d2d32c4c
 import math
@@ -17,10 +17,10 @@ import pandas as pd
 import typer
 
 from rscd_nb.benchmarks.bench import (
-    METHODS, MORE_METHODS, Batch, Crop, Journal, Model, Out, Workers, announce, bench_names, chosen, circumstances, going_on, interleaved, method_words, save_bench, with_settings,
+    METHODS, MORE_METHODS, Batch, Crop, Form, Journal, Model, Out, Workers, announce, bench_labels, chosen, circumstances, going_on, interleaved, save_bench, timed_method, with_settings,
 )  # fmt: skip
 from ..core import UserError, check_folder, cores, parse_rate, parse_seconds, rate_name, read_jsonl
-from ..base.methods import colour_of_label
+from ..base.method_types import DDPMethod, method_of
 from ..jobs.netlab import Network, measure_latency, measure_speed, network
 
 # %% ../../nbs/benchmarks/63_netbench.ipynb #549aae3a
@@ -126,12 +126,13 @@ def likely_step(
     latency: float = 0.0,  # seconds
 ) -> float:  # seconds
     "A rough guess at a step's time, to tell how long a bench will take: nothing is hidden behind computing."
-    if method.get("sync_every") == "auto":
+    keys, form = timed_method(method)
+    if form in (Form.ALONE, Form.INSIDE) or keys.get("sync_every") == "auto":
         return alone
-    bits = {"fp32": 32, "bf16": 16, "int8": 8, "int4": 4}.get(method.get("wire", "fp32"), 2)
-    messages = {"none": 0.0, "inside": 0.0, "allreduce": 2 * (workers - 1) / workers}.get(method["strategy"], 1.0)
-    exchange = messages * size * bits / 32 * 8e-6 / (mbit or 10_000) + 4 * latency * (messages > 0)
-    return alone + exchange / method.get("sync_every", 1)
+    bits = {"fp32": 32, "bf16": 16, "int8": 8, "int4": 4}.get(keys.get("wire", "fp32"), 2)
+    messages = 2 * (workers - 1) / workers if isinstance(method_of(keys), DDPMethod) else 1.0
+    exchange = messages * size * bits / 32 * 8e-6 / (mbit or 10_000) + 4 * latency
+    return alone + exchange / keys.get("sync_every", 1)
 
 
 def _dilation(sleep: float, workers: int, latency: float) -> float:
@@ -258,7 +259,7 @@ def network_markdown(
     speeds = list(dict.fromkeys(table["mbit"]))
     head = "| method | MB per step | " + " | ".join(rate_name(s) for s in speeds) + " |"
     lines = [head, "| --- " * (2 + len(speeds)) + "|"]
-    for name, label in bench_names(record["methods"]).items():
+    for name, label in bench_labels(record["methods"]).items():
         mine = table[table["method"] == name].set_index("mbit")
         cells = [f"{mine.loc[s, 'seconds']:.3f} s ({mine.loc[s, 'ratio']:.2f}x)" for s in speeds]
         lines.append(f"| {label} | {mine['theory'].iloc[-1] / 1e6:.2f} | " + " | ".join(cells) + " |")
@@ -278,11 +279,11 @@ def draw_network(
     import matplotlib.pyplot as plt
     from matplotlib.ticker import MaxNLocator, NullLocator
 
-    table, names, labels = network_table(record), list(record["methods"]), bench_names(record["methods"])
+    table, names, labels = network_table(record), list(record["methods"]), bench_labels(record["methods"])
     speeds = list(dict.fromkeys(table["mbit"]))
     if axes is None:
         across, down = min(3, len(speeds)), math.ceil(len(speeds) / 3)
-        grid = plt.subplots(down, across, figsize=(0.6 + 0.065 * max(map(len, labels.values())) + 2.9 * across, (0.8 + 0.23 * len(names)) * down), sharey=True, squeeze=False, layout="constrained")[1]
+        grid = plt.subplots(down, across, figsize=(0.6 + 0.065 * max(len(str(label)) for label in labels.values()) + 2.9 * across, (0.8 + 0.23 * len(names)) * down), sharey=True, squeeze=False, layout="constrained")[1]
         axes = grid.flat[: len(speeds)]
         for unused in grid.flat[len(speeds) :]:
             unused.axis("off")
@@ -290,7 +291,7 @@ def draw_network(
         rows = table[table["mbit"] == speed].set_index("method").loc[names]
         y = np.arange(len(names))
         ax.hlines(y, rows["low"], rows["high"], color="0.3", lw=1)
-        ax.scatter(rows["seconds"], y, color=[colour_of_label(labels[n]) for n in names], s=30, zorder=4)
+        ax.scatter(rows["seconds"], y, color=[labels[n].colour for n in names], s=30, zorder=4)
         ax.scatter(rows["bound"], y, marker="|", s=90, color="black", zorder=3, label="max(compute time, bytes / bandwidth)")
         ax.axvline(rows.loc["compute only", "seconds"], color="0.45", lw=1, ls="--", label="compute only")
         ax.set(title=rate_name(speed), xlabel="seconds per step", xscale="log")
@@ -302,42 +303,10 @@ def draw_network(
         ax.xaxis.set_minor_locator(NullLocator())
         ax.tick_params("y", labelsize=8)
         ax.grid(alpha=0.3)
-    axes[0].set_yticks(np.arange(len(names)), [labels[n] for n in names], fontsize=8)
+    axes[0].set_yticks(np.arange(len(names)), [str(labels[n]) for n in names], fontsize=8)
     axes[0].set_ylim(len(names) - 0.4, -0.6)  # the first method on top, no dot on the frame
     axes[0].figure.legend(*axes[-1].get_legend_handles_labels(), fontsize=7, ncols=2, loc="outside lower center")  # on no dot, however few methods there are
     return axes
-
-# %% ../../nbs/benchmarks/63_netbench.ipynb #63fb0f7a
-def step_ratios(
-    record: dict,  # by `bench_network`
-    slow: str,  # method in words
-    fast: str,  # method in words
-    mbit: float,  # speed of the network; inf: no limit
-) -> list[float]:  # one for each round; empty if one of them was not measured at that speed
-    "Seconds of a step of one method over those of another, round by round."
-    rows = pd.DataFrame(record["rows"])
-    rows = rows[rows["mbit"].fillna(np.inf) == mbit].assign(words=lambda f: f["method"].map({name: method_words(m) for name, m in record["methods"].items()}))
-    seconds = rows.pivot_table(index="block", columns="words", values="seconds", aggfunc="median")
-    return list(seconds[slow] / seconds[fast]) if {slow, fast} <= set(seconds) else []
-
-
-def step_ratio(
-    record: dict,  # by `bench_network`
-    slow: str,  # method in words
-    fast: str,  # method in words
-    mbit: float,  # speed of the network; inf: no limit
-) -> float:  # nan if one of them was not measured at that speed
-    "The median of `step_ratios`."
-    return float(np.median(rounds)) if (rounds := step_ratios(record, slow, fast, mbit)) else math.nan
-
-
-def step_seconds(
-    record: dict,  # by `bench_network`
-    mbit: float,  # speed of the network; inf: no limit
-) -> dict[str, float]:  # by method in words
-    "Median seconds a step of every method at a speed."
-    table = network_table(record)
-    return {method_words(record["methods"][row.method]): row.seconds for row in table[table["mbit"] == mbit].itertuples()}
 
 # %% ../../nbs/benchmarks/63_netbench.ipynb #4d536023
 def command(

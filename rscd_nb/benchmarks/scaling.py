@@ -14,14 +14,13 @@ import numpy as np
 import pandas as pd
 import typer
 
-from .bench import METHODS, Out, announce, bench_names, chosen, going_on, numbers, save_bench
+from .bench import METHODS, Out, announce, bench_labels, bench_names, chosen, going_on, numbers, save_bench
 from ..core import UserError, check_folder, parse_rate, parse_seconds, read_jsonl
 from .simulated_steps import simulated_step
 from ..clock.cluster import Link, Machines
 from ..clock.plans import Shapes
 from ..config import TrainConfig
 from ..models.resnet50 import make_model
-from ..base.methods import colour_of_label
 from .netbench import bench_network, expected_seconds
 from ..distributed.topology import make_topology
 
@@ -127,26 +126,26 @@ def draw_scaling(
 
     cells = predictions(record)
     cells = cells[~cells["calibration"]]
-    labels = bench_names(record["methods"])
+    labels = bench_labels(record["methods"])
     fig, (left, right) = plt.subplots(1, 2, figsize=(10, 1.9 + 0.17 * max(10, len(labels))), width_ratios=(1.1, 1), layout="constrained", facecolor="white")
     for marker, n in zip("osD^v", sorted(set(cells["workers"]))):
         mine = cells[cells["workers"] == n]
-        left.scatter(mine["seconds"], mine["predicted"], c=[colour_of_label(labels[m]) for m in mine["method"]], marker=marker, s=18, alpha=0.7, lw=0)
+        left.scatter(mine["seconds"], mine["predicted"], c=[labels[m].colour for m in mine["method"]], marker=marker, s=18, alpha=0.7, lw=0)
     ends = np.array([cells[["seconds", "predicted"]].min().min() * 0.8, cells[["seconds", "predicted"]].max().max() * 1.25])
     left.plot(ends, ends, color="0.3", lw=1)
     left.fill_between(ends, ends * 0.75, ends * 1.25, color="0.3", alpha=0.12, lw=0)
     left.set(xscale="log", yscale="log", xlim=ends, ylim=ends, xlabel="measured step time (s)", ylabel="predicted step time (s); band: ±25 %")
     left.set_aspect("equal")
     handles = [Line2D([], [], ls="none", marker=marker, color="0.4", ms=5, label=f"{n} workers") for marker, n in zip("osD^v", sorted(set(cells["workers"])))]
-    handles += [Line2D([], [], ls="none", marker="o", color=colour_of_label(s), ms=5, label=s) for s in dict.fromkeys(label.partition(",")[0] for label in labels.values())]
+    handles += [Line2D([], [], ls="none", marker="o", color=colour, ms=5, label=name) for name, colour in {label.name: label.colour for label in labels.values()}.items()]
     left.legend(handles=handles, fontsize=7, loc="upper left", frameon=False)
     for y, (name, label) in enumerate(labels.items()):
         errors = 100 * cells[cells["method"] == name]["error"]
-        right.scatter(errors, np.full(len(errors), y), color=colour_of_label(label), s=10, alpha=0.5, lw=0)
+        right.scatter(errors, np.full(len(errors), y), color=label.colour, s=10, alpha=0.5, lw=0)
         right.plot(errors.median(), y, "|", color="black", ms=9)
     right.axvline(0, color="0.3", lw=1)
     right.axvspan(-25, 25, color="0.3", alpha=0.12, lw=0)
-    right.set_yticks(range(len(labels)), [*labels.values()], fontsize=8)
+    right.set_yticks(range(len(labels)), [*map(str, labels.values())], fontsize=8)
     right.set_ylim(len(labels) - 0.4, -0.6)
     right.set_xlabel("prediction error (%); bar: median")
     for ax in (left, right):

@@ -9,6 +9,8 @@ __all__ = []
 from typing import Any
 
 from rscd_nb.algorithms.allreduce import ROUNDED
+from rscd_nb.base.method_types import DDPMethod
+from rscd_nb.benchmarks.bench import Form, timed_method
 from rscd_nb.clock.cluster import Machines
 from rscd_nb.clock.pattern import Exchange, Pattern, Step, blocking
 from rscd_nb.clock.plans import Job, Shapes, counted_bits, plan
@@ -19,12 +21,9 @@ from rscd_nb.distributed.replica.schedule import STREAM_BITS
 # %% ../../nbs/benchmarks/simulated_steps.ipynb #0e6ff4bc
 def _job(method: dict[str, Any], shapes: Shapes, machines: Machines) -> Job:
     "The configured run that communicates as a benchmark's method does."
-    workers = {"none": 1, "inside": machines.per_node}.get(method["strategy"], machines.workers)
-    keys = method | {"sync_epochs": 0, "workers_per_node": machines.per_node}
-    if method["strategy"] == "ddp-machines":
-        keys = {"wire": "bf16"} | keys | {"between": "machines"}
-    same = {"none": "allreduce", "inside": "allreduce", "ddp-machines": "allreduce", "data-parallel": "gossip"}
-    keys["strategy"] = same.get(method["strategy"], method["strategy"])
+    keys, form = timed_method(method)
+    workers = {Form.ALONE: 1, Form.INSIDE: machines.per_node}.get(form, machines.workers)
+    keys |= {"sync_epochs": 0, "workers_per_node": machines.per_node}
     return Job(TrainConfig.from_stored(keys), shapes, workers, 1, machines.per_node)
 
 
@@ -39,7 +38,7 @@ def simulated_step(
     job = _job(method, shapes, machines)
     steps = 24 * (1 if job.cfg.sync_every == "auto" else job.cfg.sync_every)  # whole periods of most topologies
     pattern = plan(job, 2 * steps, counted_bits(job, 2 * steps, step_bytes and 2 * steps * step_bytes))
-    if gathers and job.cfg.strategy == "allreduce" and job.cfg.wire in ROUNDED:
+    if gathers and isinstance(job.cfg.method, DDPMethod) and job.cfg.wire in ROUNDED:
         gather = Exchange.uniform("gather", [range(job.workers)], shapes.parameters * STREAM_BITS[job.cfg.wire] / 8)
         pattern = Pattern.of(job.workers, [Step.of(blocking(1, gather))] * 2 * steps)
     ends = replay(pattern, machines)

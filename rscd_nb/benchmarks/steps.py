@@ -24,6 +24,8 @@ from ..algorithms.allreduce import BUCKET_MB, ROUNDED
 from ..algorithms.registry import make_parallel
 from ..algorithms.simulate import Alone
 from ..algorithms.strategy import Parallel
+from ..base.method_types import DDPMethod, DecentDPMethod, StreamMethod
+from .bench import Form, timed_method
 from .sleeping import SleepingModel
 from ..config import TrainConfig
 from ..core import UserError, cores
@@ -114,7 +116,6 @@ class ByMachines(Alone):
 
     def __init__(self, model: nn.Module, cfg: TrainConfig, steps_per_epoch: int, world: World) -> None:
         super().__init__(model, cfg, steps_per_epoch, world)
-        wire = cfg.wire if "wire" in cfg.model_fields_set else "bf16"
         scale, segment = _scale_of(self.model), None
         if scale > 1:  # as many segments as on GPUs
             weights = scale * sum(p.numel() for p in self.parameters)
@@ -123,19 +124,14 @@ class ByMachines(Alone):
         with warnings.catch_warnings(action="ignore", category=FutureWarning):  # as in `AllReduce`
             ddp = DistributedDataParallel(self.model, gradient_as_bucket_view=True, broadcast_buffers=False, **buckets)
         keep_group(ddp.process_group)
-        self._forward, self._step_bytes = ddp, use_hierarchical(ddp, wire, segment)
+        self._forward, self._step_bytes = ddp, use_hierarchical(ddp, cfg.wire, segment)
 
     @property
     def bytes_sent(self) -> float:
         return self.steps * self._step_bytes
 
 
-_MAKERS = {  # what is no strategy of a run
-    "none": Alone,
-    "inside": Inside,
-    "ddp-machines": ByMachines,
-    "data-parallel": InScript,
-}
+_MAKERS = {Form.ALONE: Alone, Form.INSIDE: Inside, Form.HOOK: ByMachines, Form.WRAPPER: InScript}
 
 
 def set_up(
@@ -147,15 +143,16 @@ def set_up(
     scale: int = 1,  # by which a sleeping model is smaller
 ) -> tuple[Parallel, Tensor, Tensor]:  # the strategy; inputs and targets of this worker, on its device
     "A method around a new model, and the batch that it is fed at every step."
-    cfg = TrainConfig.from_stored(base | {k: v for k, v in method.items() if (k, v) != ("strategy", "none")})
+    keys, form = timed_method(method)
+    cfg = TrainConfig.from_stored(base | keys)
     gc.collect()  # the method before: models, hooks and optimizers refer to each other
     torch.manual_seed(0)
-    is_stream = cfg.strategy == "gossip" and cfg.streams  # all alike; a script measures its link after the set-up
-    make = InScript if is_stream else _MAKERS.get(method["strategy"], make_parallel)
+    is_stream = isinstance(cfg.method, StreamMethod)  # all alike; a script measures its link after the set-up
+    make = InScript if is_stream else _MAKERS.get(form, make_parallel)
     own = torch.Generator().manual_seed(world.rank)
     images, labels = random_batch(cfg, classes, cfg.batch_size // world.size, own)
     model = make_model(cfg, classes)
-    has_ddp_buckets = cfg.strategy in ("allreduce", "decent-dp") and cfg.wire in ("fp32", "bf16")
+    has_ddp_buckets = isinstance(cfg.method, DDPMethod | DecentDPMethod) and cfg.wire in ("fp32", "bf16")
     if scale > 1 and (cfg.bucket_mb or has_ddp_buckets):
         cfg = cfg.model_copy(update={"bucket_mb": (cfg.bucket_mb or BUCKET_MB) / scale})
     GradientMean.default_bucket_mb = BUCKET_MB / scale  # within a machine, for gossip and DiLoCo
@@ -171,7 +168,7 @@ def check_methods(
 ) -> None:  # raises UserError
     "Refuse, before any worker starts, what `set_up` could not do."
     for name, method in methods.items():
-        if method["strategy"] not in _MAKERS:
+        if timed_method(method).form is Form.RUN:
             try:
                 check_training(TrainConfig(**base | method), workers, workers)
             except UserError as e:
@@ -288,6 +285,6 @@ def time_slow_steps(
     "Time whole periods of a method; all workers together."
     block = _period(parallel) if _period(parallel) <= 32 else int(parallel.cfg.sync_every)
     steps = block * max(1, round(steps / block))
-    lead = int(parallel.cfg.strategy != "allreduce")  # which leaves no message under way
+    lead = int(not isinstance(parallel.cfg.method, DDPMethod))  # which leaves no message under way
     seconds = _seconds_per_step(parallel, images, labels, delays, steps, lead)
     return {"seconds": seconds, "steps": steps, "theory": parallel.bytes_sent / parallel.steps}

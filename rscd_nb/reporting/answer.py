@@ -22,7 +22,7 @@ from rscd_nb.analysis.factors import (
     values_of,
     varying,
 )
-from ..analysis.number_format import brief, counted, listed, plain, points, to_unit
+from ..analysis.number_format import brief, counted, in_sentence, listed, plain, points, to_unit
 from ..analysis.runs import grouped
 from ..analysis.statistics import FEWEST, interval, ratio_interval, ratio_text
 from .blocks import Block, paragraph
@@ -56,10 +56,9 @@ def _where(group: Sequence[Row]) -> str:
 
 
 def _name(row: Row, group: Sequence[Row]) -> str:
-    "A row's name in a sentence about a group. Settings go in parentheses, to keep them from the sentence's commas."
+    "A row's name in a sentence about a group."
     hardware = row.hardware if len({row.hardware for row in group}) > 1 else ""
-    method, _, settings = ", ".join(filter(None, (row.method, hardware))).partition(", ")
-    return plain(f"{method} ({settings})" if settings else method)
+    return in_sentence(*row.method_parts, hardware)
 
 # %% ../../nbs/reporting/answer.ipynb #6473109c
 def _method(row: Row) -> tuple:

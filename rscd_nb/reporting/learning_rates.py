@@ -16,7 +16,7 @@ from matplotlib.transforms import offset_copy
 
 from ..analysis.factors import Row, at_best_rates, rate_searches
 from ..analysis.figures import figure_text
-from ..analysis.number_format import listed, plain
+from ..analysis.number_format import in_sentence, listed
 from ..analysis.row_styles import Styles, row_styles
 from ..analysis.runs import grouped
 from .blocks import PAGE_WIDTH, Block, Plot, paragraph
@@ -33,10 +33,7 @@ def _searches(rows: Sequence[Row]) -> dict[Row, list[Row]]:
 
 
 def _names(rows: Sequence[Row]) -> str:
-    names = []
-    for row in rows[:MAX_NAMES]:
-        name, _, settings = ", ".join(filter(None, (row.series, panel_title([row])))).partition(", ")
-        names.append(plain(f"{name} ({settings})" if settings else name))
+    names = [in_sentence(*row.series_parts, panel_title([row])) for row in rows[:MAX_NAMES]]
     return listed(names + [f"{len(rows) - MAX_NAMES} more"] * (len(rows) > MAX_NAMES))
 
 

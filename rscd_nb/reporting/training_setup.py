@@ -25,6 +25,7 @@ from rscd_nb.analysis.factors import (
 from ..analysis.number_format import counted, listed, plain
 from ..analysis.runs import worker_scores
 from ..analysis.statistics import FEWEST
+from ..base.method_types import DecentDPMethod, method_of
 from ..core import is_own
 from .blocks import Block, Table, paragraph
 from .custom_parts import params_text, part_blocks, part_of
@@ -117,8 +118,8 @@ def _optimizer(rows: Sequence[Row]) -> str:
 
 def _method_names(some: Sequence[Row], rows: Sequence[Row]) -> list[str]:
     "Names for some of the rows: that of a method if all its rows are among them."
-    others = {row.series.partition(", ")[0] for row in rows if row not in some}
-    names = (row.series if (name := row.series.partition(", ")[0]) in others else name for row in some)
+    others = {row.series_parts[0] for row in rows if row not in some}
+    names = (row.series if (name := row.series_parts[0]) in others else name for row in some)
     return [*dict.fromkeys(map(plain, names))]
 
 
@@ -196,7 +197,9 @@ def hardware_text(row: Row) -> str:
 def _software_text(report: RunSet) -> str:
     names = {"Python": "python", "PyTorch": "torch", "torchvision": "torchvision", "DALI": "DALI"}
     names |= (
-        {"decent-dp": "decent-dp"} if any(row.factors["strategy"] == "decent-dp" for row in report.all_rows) else {}
+        {"decent-dp": "decent-dp"}
+        if any(isinstance(method_of(row.factors), DecentDPMethod) for row in report.all_rows)
+        else {}
     )
     known = {
         name: [row for row in report.all_rows if row.factors[key]]

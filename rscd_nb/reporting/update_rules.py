@@ -211,8 +211,9 @@ def _compression(factors: dict) -> str:
 
 
 def _has_fixed_outer_step(factors: dict) -> bool:
-    is_used = "outer_lr" not in method_of(factors).unused and rule_of(factors) != "Local SGD"
-    return is_used and factors["outer_lr"] is not None
+    method = method_of(factors)
+    is_plain_mean = isinstance(method, DiLoCoMethod) and method.is_local_sgd
+    return "outer_lr" not in method.unused and not is_plain_mean and factors["outer_lr"] is not None
 
 
 def _has_synchronous_start(factors: dict) -> bool:

@@ -19,8 +19,7 @@ from rscd_nb.analysis.factors import OPTIMIZERS
 from rscd_nb.analysis.number_format import points, with_margin
 from rscd_nb.analysis.runs import Run
 from rscd_nb.analysis.statistics import interval
-from rscd_nb.base.method_types import DiLoCoMethod, method_of
-from rscd_nb.base.methods import colour_of_label
+from rscd_nb.base.method_types import AllReduceMethod, DiLoCoMethod, PowerSGDMethod, method_of
 from rscd_nb.study.road_surfaces import (
     ACCUMULATED,
     ALLREDUCE,
@@ -28,6 +27,7 @@ from rscd_nb.study.road_surfaces import (
     DECENT,
     DILOCO,
     HALVED,
+    LABEL_COLOURS,
     LOCAL,
     MACHINES,
     ONCE,
@@ -41,7 +41,6 @@ from rscd_nb.study.road_surfaces import (
 )
 
 # %% ../../nbs/study/headline.ipynb #5f7e5a3f
-_HOOKS = {"bf16": BF16, "lowrank": POWERSGD}  # DDP's compression hooks, by `wire`
 _ROWS = (ALLREDUCE, BF16, POWERSGD, ACCUMULATED, LOCAL, ONCE, DILOCO, DECENT, MACHINES, STREAM, ONE, HALVED)
 
 
@@ -52,11 +51,13 @@ def _accumulate(run: Run) -> int:
 def _label(run: Run) -> str | None:
     if run.setting.workers == run.record["workers_per_node"]:
         return HALVED if run.record["arm"] == "one_machine_equal_time" else ONE
-    rule = run.rule
-    if rule["strategy"] == "allreduce" and rule["between"] == "workers" and rule["wire"] in _HOOKS:
-        return ACCUMULATED if rule["wire"] == "lowrank" and _accumulate(run) > 1 else _HOOKS[rule["wire"]]
-    if isinstance(method := method_of(rule), DiLoCoMethod) and method.is_local_sgd:
-        return LOCAL if rule["sync_every"] < run.record["steps"] else ONCE
+    match method_of(run.rule):
+        case AllReduceMethod(wire="bf16", between="workers"):
+            return BF16
+        case PowerSGDMethod():
+            return ACCUMULATED if _accumulate(run) > 1 else POWERSGD
+        case DiLoCoMethod(is_local_sgd=True, sync_every=every):
+            return LOCAL if every < run.record["steps"] else ONCE
     return method_label(run)
 
 
@@ -176,10 +177,6 @@ def accuracy_table(
 _LINK_MARKERS = "os^"
 
 
-def _color(label: str) -> str:
-    return "0.45" if label in (ONE, HALVED) else colour_of_label(label)
-
-
 def _draw_accuracy(ax: Axes, scores: pd.DataFrame, labels: list[str]) -> None:
     "Each seed's final accuracy, and the mean with its interval."
     for row, label in enumerate(labels):
@@ -188,13 +185,13 @@ def _draw_accuracy(ax: Axes, scores: pd.DataFrame, labels: list[str]) -> None:
             continue
         mean, margin = interval(top1)
         ax.plot(top1, [row + 0.2] * len(top1), "|", color="0.55")
-        ax.errorbar(mean, row, xerr=margin, fmt="o", color=_color(label), ms=5, lw=1.2)
+        ax.errorbar(mean, row, xerr=margin, fmt="o", color=LABEL_COLOURS[label], ms=5, lw=1.2)
     ax.set(xlabel="final top-1 accuracy (%)")
 
 
 def _draw_times(ax: Axes, times: pd.DataFrame) -> None:
     "The time on each link, from the fastest link to the slowest."
-    seconds, fills = times[::-1], [_color(label) for label in times]
+    seconds, fills = times[::-1], [LABEL_COLOURS[label] for label in times]
     for place, (mbit, marker) in enumerate(zip(seconds.index, _LINK_MARKERS)):
         rows = [row + 0.22 * (place - 1) for row in range(seconds.shape[1])]
         ax.semilogx(seconds.loc[mbit], rows, marker, ms=6, mfc="none", mec="black", mew=0.6, label=link_name(mbit))

@@ -13,6 +13,7 @@ import pandas as pd
 from rscd_nb.analysis.compare import outcomes
 from rscd_nb.analysis.factors import Row, at_best_rates, rate_searches, rows_of
 from rscd_nb.analysis.runs import Run
+from rscd_nb.base.method_types import GossipMethod, StreamMethod, method_of
 
 # %% ../../nbs/study/pooled.ipynb #799a1661
 PROVENANCE = ("hardware", "processor", "cpus", "loader", "source_digest")
@@ -30,7 +31,7 @@ def _held_out(search: list[Row]) -> list[Run]:
     "The runs at the best rate whose seeds were not trained at every rate. For gossip, only the other seeds choose."
     chose = set.intersection(*({run.seed for run in row.runs} for row in search))
     (best,) = at_best_rates(search)
-    if best.factors["strategy"] == "gossip" and chose:
+    if isinstance(method_of(best.factors), GossipMethod | StreamMethod) and chose:
         tuning = [replace(row, runs=[run for run in row.runs if run.seed in chose]) for row in search]
         best = search[tuning.index(at_best_rates(tuning)[0])]
     return [run for run in best.runs if run.seed not in chose] or best.runs

@@ -10,24 +10,34 @@ import math
 
 import pandas as pd
 
-from ..analysis.runs import MACHINES, STREAM, WORKERS, Run, grouped, method_name, seeds_of, top1_gains
+from ..analysis.runs import Run, grouped, seeds_of, top1_gains
+from ..base.labels import COLOURS
+from ..base.method_types import AllReduceMethod, CustomMethod, GossipMethod, StreamMethod, method_of
 from ..base.methods import METHODS
 
 # %% ../../nbs/study/road_surfaces.ipynb #7d53cb4a
 ALLREDUCE, HIERARCHICAL = METHODS["ddp"].label, METHODS["ddp-machines"].label
 DECENT, DILOCO, ONE = METHODS["decent-dp"].label, METHODS["diloco"].label, "one machine"
 POWERSGD, BF16 = METHODS["powersgd"].label, f"{ALLREDUCE}, bf16"
-LOCAL = METHODS["local-sgd"].label
+LOCAL, STREAM = METHODS["local-sgd"].label, StreamMethod.name
+MACHINES, WORKERS = GossipMethod(between="machines").name, GossipMethod().name
 ACCUMULATED, ONCE = f"{POWERSGD}, accumulation", f"{LOCAL}, one average"
 HALVED = f"{ONE}, half the epochs"
 INSIDE = "All-Reduce within machines only"
 LABELS = (ALLREDUCE, HIERARCHICAL, DECENT, MACHINES, WORKERS, DILOCO, STREAM, ONE)
+LABEL_COLOURS = {spec.label: COLOURS[name] for name, spec in METHODS.items()} | {ONE: "0.45", HALVED: "0.45"}
+LABEL_COLOURS |= {BF16: COLOURS["ddp"], ACCUMULATED: COLOURS["powersgd"], ONCE: COLOURS["local-sgd"]}
+LABEL_COLOURS |= dict.fromkeys((MACHINES, WORKERS, STREAM), COLOURS["gossip"])
 
 # %% ../../nbs/study/road_surfaces.ipynb #8a8d357e
 def method_label(run: Run) -> str | None:
     "The name of a run's method, if the study has it. Its All-Reduce is uncompressed."
-    name = None if ":" in run.rule["strategy"] else method_name(run.rule)  # a user's class may have any name
-    return name if name in LABELS and (name != ALLREDUCE or run.rule["wire"] == "fp32") else None
+    match method := method_of(run.rule):
+        case CustomMethod():  # a user's class may have any name
+            return None
+        case AllReduceMethod(between="workers") if method.wire != "fp32":
+            return None
+    return method.name if method.name in LABELS else None
 
 
 def condition_of(run: Run) -> tuple[float, bool]:

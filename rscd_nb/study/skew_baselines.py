@@ -10,8 +10,9 @@ import pandas as pd
 
 from rscd_nb.analysis.factors import OPTIMIZERS
 from rscd_nb.analysis.number_format import points, with_margin
-from rscd_nb.analysis.runs import MACHINES, WORKERS, Run
+from rscd_nb.analysis.runs import Run
 from rscd_nb.analysis.statistics import interval
+from rscd_nb.study.road_surfaces import MACHINES, WORKERS
 
 # %% ../../nbs/study/skew_baselines.ipynb #0fbf4f61
 _METHODS = {  # by arm, without its prefix
@@ -33,7 +34,7 @@ def _row(run: Run) -> dict:
     rule, record = run.rule, run.record
     return {
         "optimizer": "SGD" if rule["optimizer"] == "sgd" else OPTIMIZERS[rule["optimizer"]],
-        "graph": "-" if rule["strategy"] == "allreduce" else rule["topology"],
+        "graph": "-" if run.label.method.keeps_one_model else rule["topology"],
         "lr": rule["lr"],
         "seed": run.seed,
         "top1": run.top1,

@@ -10,10 +10,9 @@ import matplotlib.pyplot as plt
 import pandas as pd
 from matplotlib.figure import Figure
 
-from rscd_nb.analysis.runs import WORKERS, Run
+from rscd_nb.analysis.runs import Run
 from rscd_nb.analysis.statistics import interval
-from rscd_nb.base.methods import colour_of_label
-from rscd_nb.study.road_surfaces import ALLREDUCE
+from rscd_nb.study.road_surfaces import ALLREDUCE, LABEL_COLOURS, WORKERS
 
 # %% ../../nbs/study/skew_causes.ipynb #810e1c0a
 _STAGES = {  # the split, All-Reduce's arm and gossip's
@@ -58,9 +57,9 @@ def draw_causes(
     fig, ax = plt.subplots(figsize=(8.4, 3.3), layout="constrained")
     stages = [*_STAGES]
     label = f"{ALLREDUCE} with BatchNorm on IID data"
-    ax.axhline(batchnorm_iid, color=colour_of_label(ALLREDUCE), ls="--", lw=1, label=label)
+    ax.axhline(batchnorm_iid, color=LABEL_COLOURS[ALLREDUCE], ls="--", lw=1, label=label)
     for method, (offset, style) in _STYLES.items():
-        color = colour_of_label(method)
+        color = LABEL_COLOURS[method]
         places = [stages.index(stage) + offset for stage in top1[method]]
         means, margins = zip(*(interval(top1[method, stage]) for stage in top1[method]))
         ax.plot([place + 0.7 * offset for place in places], top1[method].T, "_", color=color, alpha=0.5)

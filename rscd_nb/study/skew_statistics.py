@@ -12,10 +12,9 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from rscd_nb.analysis.number_format import with_margin
-from rscd_nb.analysis.runs import MACHINES, Run, method_name
+from rscd_nb.analysis.runs import Run
 from rscd_nb.analysis.statistics import interval
-from rscd_nb.base.methods import colour_of_label
-from rscd_nb.study.road_surfaces import ALLREDUCE, HIERARCHICAL, LABELS
+from rscd_nb.study.road_surfaces import ALLREDUCE, HIERARCHICAL, LABEL_COLOURS, LABELS, MACHINES
 
 # %% ../../nbs/study/skew_statistics.ipynb #b46c645a
 IID, DIRICHLET, DISJOINT = SPLITS = "IID", "Dirichlet(0.1)", "disjoint classes"
@@ -33,7 +32,7 @@ def _row(run: Run) -> dict:
     record, rule = run.record, run.rule
     statistics = _STATISTICS["fix_bn" if rule["fix_bn"] else rule["sync_bn"]]
     split = DISJOINT if "disjoint_classes" in run.setting.split else run.setting.split
-    row = {"arm": record["arm"], "method": method_name(rule), "statistics": statistics, "split": split}
+    row = {"arm": record["arm"], "method": run.label.name, "statistics": statistics, "split": split}
     return row | {"seed": run.seed, "top1": run.top1, "bytes": record["bytes_sent"] / record["steps"]}
 
 
@@ -98,7 +97,7 @@ _ROWS = {
 def _draw_arms(ax: Axes, scores: pd.DataFrame, arms: list[str]) -> None:
     for row, arm in enumerate(arms):
         runs = scores[scores["arm"] == arm]
-        (mean, margin), color = interval(runs["top1"]), colour_of_label(runs["method"].iloc[0])
+        (mean, margin), color = interval(runs["top1"]), LABEL_COLOURS[runs["method"].iloc[0]]
         ax.plot(runs["top1"], [row + 0.25] * len(runs), "|", color="0.55")
         ax.errorbar(mean, row, xerr=margin, fmt="o", color=color, mfc=color if arm in _METHODS else "white", lw=1.2)
     ax.set_yticks(range(len(arms)), [(_METHODS | _VARIANTS)[arm] for arm in arms])
@@ -117,7 +116,7 @@ def draw_ablation(
     fig, axes = plt.subplots(len(_ROWS), figsize=(8.4, 4.9), sharex=True, height_ratios=heights, layout="constrained")
     control = scores[scores["arm"] == CONTROL]["top1"].mean()
     for ax, (split, arms) in zip(axes, _ROWS.items()):
-        ax.axvline(control, color=colour_of_label(ALLREDUCE), ls="--", lw=1, label=f"{ALLREDUCE} on IID data")
+        ax.axvline(control, color=LABEL_COLOURS[ALLREDUCE], ls="--", lw=1, label=f"{ALLREDUCE} on IID data")
         _draw_arms(ax, scores[scores["split"] == split], arms)
         ax.set_title(split, loc="left", fontsize="medium")
     axes[0].legend(loc="upper left")

@@ -13,7 +13,7 @@ import pandas as pd
 
 from rscd_nb.analysis.compare import only, step_times
 from rscd_nb.analysis.number_format import brief
-from rscd_nb.base.methods import display_names
+from rscd_nb.benchmarks.bench import bench_labels
 from rscd_nb.benchmarks.netbench import network_table
 from rscd_nb.core import rate_name
 from rscd_nb.study.headline import accuracy_table
@@ -121,9 +121,11 @@ def transfer_ratio(bench: dict, speed: float) -> float:
 
 
 def steps_by_transfer(bench: dict, methods: Sequence[str]) -> pd.DataFrame:  # for `draw_step_times`
-    "The step times of some methods, each with that ratio."
+    "The step times of some of a benchmark's methods, each with that ratio."
     steps = step_times(bench)
-    steps["label"] = steps["method"].map(display_names([*methods]))
+    labels = bench_labels({name: bench["methods"][name] for name in methods}).values()
+    steps["label"] = steps["method"].map({label.key: str(label) for label in labels})
+    steps["colour"] = steps["method"].map({label.key: label.colour for label in labels})
     steps["sending"] = steps["speed"].map({speed: transfer_ratio(bench, speed) for speed in {*steps["speed"]}})
     return steps.dropna(subset="label")
 

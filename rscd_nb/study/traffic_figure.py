@@ -17,9 +17,21 @@ from matplotlib.figure import Figure
 from scipy.optimize import isotonic_regression
 
 from rscd_nb.analysis.statistics import interval
-from rscd_nb.base.methods import colour_of_label
-from rscd_nb.study.equal_traffic import FREE, OPPONENTS, Budget, one_machine, seconds_in, top1_in
-from rscd_nb.study.road_surfaces import ONE, STREAM
+from rscd_nb.base.labels import COLOURS
+from rscd_nb.study.equal_traffic import (
+    BLOCKING,
+    EAGER,
+    FREE,
+    NOLOCO,
+    OPPONENTS,
+    OVERLAPPED,
+    SHORTENED,
+    Budget,
+    one_machine,
+    seconds_in,
+    top1_in,
+)
+from rscd_nb.study.road_surfaces import LABEL_COLOURS, ONE, STREAM
 
 # %% ../../nbs/study/traffic_figure.ipynb #f0b8221e
 def _spread(centers: Sequence[float], heights: Sequence[float]) -> list[float]:
@@ -56,6 +68,10 @@ def _label(ax: Axes, means: pd.DataFrame, is_left: bool) -> None:
         )
 
 # %% ../../nbs/study/traffic_figure.ipynb #7d76755b
+_COLOURS = LABEL_COLOURS | {FREE: COLOURS["ddp"], BLOCKING: COLOURS["diloco"], SHORTENED: COLOURS["diloco"]}
+_COLOURS |= {OVERLAPPED: COLOURS["overlapped-diloco"], EAGER: COLOURS["eager-diloco"], NOLOCO: COLOURS["noloco"]}
+
+
 def _means(scores: pd.DataFrame, budget: Budget) -> pd.DataFrame:  # a row per method: top1, margin, seconds
     top1 = top1_in(scores, budget)
     shown = [method for method in (FREE, *OPPONENTS.values(), STREAM) if method in top1]
@@ -70,7 +86,7 @@ def _draw_one_machine(ax: Axes, alone: pd.DataFrame) -> None:
 
 def _draw_methods(ax: Axes, means: pd.DataFrame) -> None:
     for method, row in means.iterrows():
-        color = colour_of_label(str(method))
+        color = _COLOURS[str(method)]
         style: dict = {
             "color": color,
             "mfc": "white" if method == FREE else color,
