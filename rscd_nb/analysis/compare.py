@@ -26,6 +26,7 @@ from .runs import Run, Setting, grouped, top1_gains
 from .statistics import interval
 from ..base.labels import Label, Term
 from ..benchmarks.bench import bench_label
+from ..benchmarks.netbench import by_round
 from ..core import UserError
 
 # %% ../../nbs/analysis/compare.ipynb #fb8f33a1
@@ -115,12 +116,8 @@ def step_times(
         latency=rows.get("asked", bench.get("latency", 0.0)),
     )
     conditions = ["workers", "speed", "latency"]
-    if "computing" not in rows:
-        alone = rows[rows["method"] == "compute only"].groupby([*conditions, "block"])["seconds"].median()
-        rows = rows.join(alone.rename("computing"), on=[*conditions, "block"])
-    of_blocks = rows.groupby([*conditions, "method", "block"], sort=False)[["seconds", "computing"]].median()
-    of_blocks["ratio"] = of_blocks["seconds"] / of_blocks["computing"]
-    return of_blocks.groupby([*conditions, "method"], sort=False)[["seconds", "ratio"]].median().reset_index()
+    methods = by_round(rows, *conditions).groupby([*conditions, "method"], sort=False)
+    return methods[["seconds", "ratio"]].median().reset_index()
 
 # %% ../../nbs/analysis/compare.ipynb #0c1401e3
 def only(

@@ -6,7 +6,7 @@
 __all__ = []
 
 # %% ../../nbs/base/labels.ipynb #8f3500be
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple, Self
 
@@ -41,7 +41,7 @@ class Term(NamedTuple):
     "A setting of a method."
 
     key: str  # its part of the label's key
-    words: str = ""  # for a reader; empty if the method's name says it
+    words: str = ""  # for a reader, if they differ from the key
     meaning: str = ""  # for a reader without the manual at hand
 
 
@@ -56,7 +56,7 @@ class Label:
 
     @property
     def settings(self) -> list[str]:
-        return [term.words for term in self.terms if term.words]
+        return [term.words or term.key for term in self.terms]
 
     @property
     def colour(self) -> str:
@@ -73,6 +73,10 @@ class Label:
         key = " ".join(filter(None, [self.key, *(term.key for term in terms)]))
         return replace(self, key=key, terms=self.terms + terms)
 
+    def without(self, terms: Container[Term]) -> Self:
+        "The label with fewer settings, and the same key."
+        return replace(self, terms=tuple(term for term in self.terms if term not in terms))
+
     def __str__(self) -> str:
         return ", ".join([self.name, *self.settings])
 
@@ -82,7 +86,7 @@ def _compression(wire: str, rank: int) -> Term:
         return Term(f"lowrank {rank}", f"rank {rank}", f"messages are matrix factors of rank {rank}")
     if bits := {"fp32": 32, "bf16": 16, "fp16": 16, "fp8": 8, "int8": 8, "int4": 4, "int2": 2}.get(wire):
         return Term(wire, "bfloat16" if wire == "bf16" else f"{bits} bits", f"messages have {bits} bits per value")
-    return Term(own_name(wire), own_name(wire))
+    return Term(own_name(wire))
 
 
 def _interval(every: int | str, key: str) -> Term:
@@ -110,26 +114,20 @@ def _beginning(method: Method, keys: Mapping[str, Any]) -> tuple[str, list[Term]
             return "DiLoCo", [wire] if every == 1 else [wire, interval]
     terms = compressed if isinstance(method, DecentDPMethod) else [wire]
     if keys["topology"] != "one-peer-exp" and (not isinstance(method, RuleMethod) or method.rule.has_peers):
-        terms.append(Term(topology := own_name(keys["topology"]), topology))
+        terms.append(Term(own_name(keys["topology"])))
     if every != 1:
         terms.append(_interval(every, f"every {every}"))
     return "Gossip" if isinstance(method, GossipMethod | StreamMethod) else method.name, terms
 
 # %% ../../nbs/base/labels.ipynb #d00538b3
-_COUNTS = {  # by key, with its value in braces
-    "fragments": Term("in {} fragments", "{} fragments"),
-    "overlap": Term("overlap {}", "{}-step overlap"),
-    "rounds_per_step": Term("{} rounds", "{} gossip rounds", "a step has {} gossip rounds"),
-    "full_sync_steps": Term("after {} synchronous", "{} synchronous warm-up steps"),
-    "logit_adjustment": Term("adjusted logits", "logit adjustment"),
-    "fix_bn": Term("FixBN", "FixBN"),
-    "code": Term("{}", "{}"),
-}
 _MOMENT = "Adam's second moment"
-_CHOICES = {  # by key and value
-    ("exchange", "reduce-scatter"): Term("reduce-scatter", "reduce-scatter"),
-    ("between", "machines"): Term("between machines", "between machines"),
+_DETAILS = {  # by key and value; `...` is any value but the plain one, and fills the braces
+    ("fragments", ...): Term("in {} fragments", "{} fragments"),
+    ("exchange", "reduce-scatter"): Term("reduce-scatter"),
+    ("overlap", ...): Term("overlap {}", "{}-step overlap"),
+    ("between", "machines"): Term("between machines"),
     ("rounds_per_step", "auto"): Term("auto rounds", "automatic gossip rounds"),
+    ("rounds_per_step", ...): Term("{} rounds", "{} gossip rounds", "a step has {} gossip rounds"),
     ("order", "atc"): Term("ATC", "adapt-then-combine", "a peer's weights are mixed in before the next gradient"),
     ("correct_noise", True): Term("corrected", "noise correction"),
     ("second_moment", "global"): Term(
@@ -139,42 +137,38 @@ _CHOICES = {  # by key and value
     ("second_moment", "sketched"): Term(
         "sketched moment", "sketched global second moment", f"{_MOMENT} comes from sketches of the peers' gradients"
     ),
-    ("first_moment", "mixed"): Term(
-        "mixed momentum", "mixed momentum", "momentum includes what mixing did to the weights"
-    ),
-    ("optimizer", "accum-adam"): Term("accum-adam", "accum-adam"),
-    ("optimizer", "accum-adamw"): Term("accum-adamw", "accum-adamw"),
-    ("sync_bn", "machine"): Term("SyncBN per machine", "SyncBN per machine"),
+    ("first_moment", "mixed"): Term("mixed momentum", meaning="momentum includes what mixing did to the weights"),
+    ("full_sync_steps", ...): Term("after {} synchronous", "{} synchronous warm-up steps"),
+    ("optimizer", "accum-adam"): Term("accum-adam"),
+    ("optimizer", "accum-adamw"): Term("accum-adamw"),
+    ("logit_adjustment", ...): Term("adjusted logits", "logit adjustment"),
+    ("fix_bn", ...): Term("FixBN"),
+    ("sync_bn", "machine"): Term("SyncBN per machine"),
     ("sync_bn", "corrected"): Term("SyncBN with correction", "corrected SyncBN"),
-    ("sync_bn", "all"): Term("SyncBN", "SyncBN"),
-    ("weight_by_shard", True): Term("weighted by shard", "weighted by shard"),
-    ("weight_by_shard", "cancelled"): Term("shard weights cancelled", "shard weights cancelled"),
+    ("sync_bn", "all"): Term("SyncBN"),
+    ("weight_by_shard", True): Term("weighted by shard"),
+    ("weight_by_shard", "cancelled"): Term("shard weights cancelled"),
     ("norm", "group"): Term("group norm", "GroupNorm"),
+    ("code", ...): Term("{}"),
 }
 _PLAIN = {"fragments": 1, "overlap": 0, "rounds_per_step": 1, "full_sync_steps": 0, "logit_adjustment": 0, "code": ""}
-_ORDER = (
-    *("fragments", "exchange", "overlap", "between", "rounds_per_step", "order", "correct_noise", "second_moment"),
-    *("first_moment", "full_sync_steps", "optimizer", "logit_adjustment", "fix_bn", "sync_bn", "weight_by_shard"),
-    *("norm", "code"),
-)
 
 
-def _details(method: Method, keys: Mapping[str, Any]) -> Iterator[Term]:
-    for key in _ORDER:
+def _details(keys: Mapping[str, Any]) -> Iterator[Term]:
+    for key in dict.fromkeys(key for key, _ in _DETAILS):
         value = keys.get(key)
-        if key == "between" and isinstance(method, AllReduceMethod):
-            continue
-        if term := _CHOICES.get((key, value)):
-            yield Term(term.key) if key == "between" and isinstance(method, GossipMethod) else term
-        elif key in _COUNTS and value not in (None, _PLAIN.get(key)):
-            yield Term(*(text.format(value) for text in _COUNTS[key]))
+        if value not in (None, _PLAIN.get(key)) and (term := _DETAILS.get((key, value)) or _DETAILS.get((key, ...))):
+            yield Term(*(text.format(value) for text in term))
 
 
 def label_of(keys: Mapping[str, Any]) -> Label:
     "The label of all keys of a training configuration, such as `Run.rule`."
     method = method_of(keys)
     first, terms = _beginning(method, keys)
-    return Label(method, first, method.name).extended(*terms, *_details(method, keys))
+    if isinstance(method, AllReduceMethod):  # the first words say it
+        keys = {**keys, "between": "workers"}
+    label = Label(method, first, method.name).extended(*terms, *_details(keys))
+    return label.without({_DETAILS["between", "machines"]}) if isinstance(method, GossipMethod) else label
 
 # %% ../../nbs/base/labels.ipynb #46364664
 def short_labels(
@@ -185,11 +179,11 @@ def short_labels(
     labels, short = [*labels], {}
     is_one_gossip = not any(isinstance(m := label.method, GossipMethod) and m.between == "machines" for label in labels)
     for label in labels:
-        shared = set.intersection(*({*other.settings} for other in labels if other.name == label.name))
+        shared = set.intersection(*({*other.terms} for other in labels if other.name == label.name))
         if all_settings or label.method.family == "allreduce":
             shared = set()
         name = METHODS["gossip"].label if is_one_gossip and isinstance(label.method, GossipMethod) else label.name
-        short[label.key] = replace(label, name=name, terms=tuple(t for t in label.terms if t.words not in shared))
+        short[label.key] = replace(label.without(shared), name=name)
     return short
 
 

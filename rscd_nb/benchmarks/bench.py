@@ -138,9 +138,10 @@ def bench_label(method: dict[str, Any]) -> Label:
         case Form.HOOK if "wire" not in method:
             return replace(label, key="DDP by machines")
         case Form.WRAPPER:
-            return Label(label.method, "", label.name).extended(Term("GossipDataParallel", "GossipDataParallel"), *label.terms)
+            wrapper = Term("GossipDataParallel")
+            return replace(label, key=label.key.replace("Gossip", wrapper.key, 1), terms=(wrapper, *label.terms))
     if batches := keys.get("accumulate"):
-        return label.extended(Term(f"accumulate {batches}", f"accumulate {batches}"))
+        return label.extended(Term(f"accumulate {batches}"))
     return label
 
 

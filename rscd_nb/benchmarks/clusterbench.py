@@ -25,6 +25,7 @@ import typer
 from tqdm import tqdm
 
 from .bench import METHODS, Form, Journal, Out, announce, bench_labels, bench_names, chosen, circumstances, going_on, interleaved, save_bench, timed_method, with_settings
+from .netbench import by_round
 from .steps import clock, set_up, slowest, time_steps
 from ..launcher.cluster import Cluster
 from ..config import TrainConfig, load_config, sized
@@ -309,9 +310,7 @@ def cluster_table(
     record: dict,  # by `bench_cluster`
 ) -> pd.DataFrame:  # one row per method, in the record's order
     "Seconds per step (median, least, most of the rounds), ratio to computing alone in the same round, and megabytes that a worker sends a step."
-    rows = pd.DataFrame(record["rows"])
-    one = rows.groupby(["method", "block"], sort=False).agg(seconds=("seconds", "median"), theory=("theory", "mean")).reset_index()
-    one["ratio"] = one["seconds"] / one["block"].map(one[one["method"] == "compute only"].set_index("block")["seconds"])
+    one = by_round(pd.DataFrame(record["rows"]))
     table = one.groupby("method", sort=False).agg(seconds=("seconds", "median"), low=("seconds", "min"), high=("seconds", "max"), ratio=("ratio", "median"), mb=("theory", "mean"))
     table["mb"] /= 1e6
     return table.loc[list(record["methods"])].reset_index()

@@ -7,7 +7,6 @@ __all__ = []
 
 # %% ../../nbs/benchmarks/language.ipynb #6168098f
 import math
-import signal
 import sys
 import time
 from collections.abc import Callable, Collection, Iterator
@@ -23,7 +22,6 @@ import pandas as pd
 import torch
 import torch.distributed as dist
 import typer
-from loguru import logger
 from matplotlib.figure import Figure
 from torch import Tensor, nn
 from tqdm import tqdm
@@ -32,8 +30,8 @@ from ..base.labels import Label, Term
 from ..base.method_types import method_of
 from ..base.methods import settings_of
 from .bench import Journal, Out, announce, circumstances, going_on, save_bench
+from .steps import worker_group
 from ..core import check_folder, parse_rate, parse_seconds
-from ..distributed.comm.process_group import World, process_group
 from ..distributed.methods import parallelize
 from ..jobs.netlab import network
 from ..models.gpt import GPT, encode, random_batch
@@ -185,10 +183,7 @@ def _train_all(steps: dict[str, int], seeds: int, journal: Journal) -> list[dict
 
 def _in_worker(job: Callable[..., Any], *args: Any) -> Any:
     "Call a function in a process group."
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the launcher ends this process
-    torch.set_num_threads(1)
-    logger.remove()
-    with process_group(World.from_env("cpu"), 600):
+    with worker_group():
         return job(*args)
 
 

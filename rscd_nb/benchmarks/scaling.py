@@ -21,7 +21,7 @@ from ..clock.cluster import Link, Machines
 from ..clock.plans import Shapes
 from ..config import TrainConfig
 from ..models.resnet50 import make_model
-from .netbench import bench_network, expected_seconds
+from .netbench import bench_network, by_round, expected_seconds
 from ..distributed.topology import make_topology
 
 SCALED = (
@@ -63,20 +63,9 @@ def bench_scaling(
         benches.append(bench_network(rates, n, methods, model, crop, batch, blocks, seconds, latency=wait, kept=file, title=title))
     facts = {k: v for k, v in benches[0].items() if k not in ("kind", "workers", "latency", "rows", "methods")}
     facts |= {share: max(bench[share] for bench in benches) for share in ("others", "stolen")}
-    rows = [{"workers": n, "asked": wait} | row for (n, wait), bench in zip(cells, benches) for row in _by_round(bench)]
+    rounds = pd.concat(by_round(pd.DataFrame(bench["rows"]), "mbit").assign(workers=n, asked=wait) for (n, wait), bench in zip(cells, benches))
+    rows = rounds[rounds["method"] != "compute only"].drop(columns="ratio").to_dict("records")
     return {"kind": "bench-scaling", "gathers": False} | facts | {"methods": methods, "rows": rows}
-
-
-def _by_round(
-    bench: dict,  # a record of `bench_network`
-) -> list[dict]:
-    "One row per speed, method and round: seconds a step, those of computing alone in the same round, speed and latency of a pair, bytes a worker and step."
-    rows = pd.DataFrame(bench["rows"])
-    floor = rows[rows["method"] == "compute only"].groupby(["mbit", "block"])["seconds"].median()
-    mine = rows[rows["method"] != "compute only"].groupby(["mbit", "method", "block"], sort=False)
-    one = mine.agg(seconds=("seconds", "median"), bytes=("bytes", "mean"), theory=("theory", "mean"), speed=("speed", "first"), latency=("latency", "first")).reset_index()
-    one["computing"] = [floor[key] for key in zip(one["mbit"], one["block"])]
-    return one.to_dict("records")
 
 # %% ../../nbs/benchmarks/68_scaling.ipynb #961facc5
 def _shapes(record: dict) -> Shapes:

@@ -22,7 +22,7 @@ from rscd_nb.benchmarks.bench import (
     METHODS, Batch, Crop, Journal, Model, Out, Rate, Workers, announce, bench_names, chosen, circumstances, going_on, save_bench,
 )  # fmt: skip
 from ..core import check_folder, parse_rate
-from .netbench import likely_step
+from .netbench import base_settings, likely_step
 from ..jobs.netlab import Network, network
 
 SHOWN = ("DDP", "local SGD 4", "decent-dp one-peer-exp", "Gossip int2")
@@ -177,19 +177,13 @@ def _excerpt(lanes: dict[str, list[Span]], steps: list[Span]) -> dict:
 # %% ../../nbs/benchmarks/64_timeline.ipynb #bcb53211
 def _worker(net: Network, mbit: float | None, methods: dict, base: dict, steps: int, journal: Journal) -> dict:
     "All methods, one after the other."
-    import signal
     import sys
 
-    import torch
-    from loguru import logger
     from tqdm import tqdm
 
-    from rscd_nb.distributed.comm.process_group import World, process_group
+    from rscd_nb.benchmarks.steps import worker_group
 
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # a terminal's Ctrl-C reaches this process, too; the launcher ends it
-    torch.set_num_threads(1)
-    logger.remove()
-    with process_group(World.from_env("cpu"), 600) as world:
+    with worker_group() as world:
         done = {turn["method"] for turn in journal.turns}
         left = [name for name in methods if name not in done]
         shown = {"desc": "bench timeline", "unit": "method", "disable": world.rank > 0, "file": sys.stderr, "dynamic_ncols": True}
@@ -213,7 +207,7 @@ def bench_timeline(
     from rscd_nb.benchmarks.steps import check_methods, seconds_alone  # and torch, which reports on a bench do without
 
     mbit = parse_rate(rate)
-    base = {"model": model, "crop": crop, "val_resize": crop, "val_crop": crop, "batch_size": batch * workers, "sync_epochs": 0.0, "device": "cpu"}
+    base = base_settings(model, crop, batch * workers)
     methods = {m: METHODS[m] for m in methods}
     check_methods(methods, base, workers)
     journal = Journal(kept)

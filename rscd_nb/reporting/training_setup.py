@@ -196,11 +196,8 @@ def hardware_text(row: Row) -> str:
 
 def _software_text(report: RunSet) -> str:
     names = {"Python": "python", "PyTorch": "torch", "torchvision": "torchvision", "DALI": "DALI"}
-    names |= (
-        {"decent-dp": "decent-dp"}
-        if any(isinstance(method_of(row.factors), DecentDPMethod) for row in report.all_rows)
-        else {}
-    )
+    if any(isinstance(method_of(row.factors), DecentDPMethod) for row in report.all_rows):
+        names["decent-dp"] = "decent-dp"
     known = {
         name: [row for row in report.all_rows if row.factors[key]]
         for name, key in (names | {"rscd-nb": "rscd-nb"}).items()

@@ -260,7 +260,7 @@ def _has_intervals_by_size(row: Row) -> bool:
     factors, record = row.factors, row.all_runs[0].record
     per_replica = (record["workers_per_node"] or 1) if factors["between"] == "machines" else 1
     is_default = factors["sync_every"] == "auto" or factors["outer_lr"] is None
-    is_dense_stream = _rule_used(row) in ("Streaming gossip", _AUTOMATIC)
+    is_dense_stream = method_of(factors).streams and _rule_used(row) != _SPARSE
     return is_dense_stream and is_default and factors["workers"] > 2 * per_replica and record["defaults"] > 1
 
 

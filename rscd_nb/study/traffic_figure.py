@@ -18,19 +18,7 @@ from scipy.optimize import isotonic_regression
 
 from rscd_nb.analysis.statistics import interval
 from rscd_nb.base.labels import COLOURS
-from rscd_nb.study.equal_traffic import (
-    BLOCKING,
-    EAGER,
-    FREE,
-    NOLOCO,
-    OPPONENTS,
-    OVERLAPPED,
-    SHORTENED,
-    Budget,
-    one_machine,
-    seconds_in,
-    top1_in,
-)
+from rscd_nb.study.equal_traffic import FREE, OPPONENTS, Budget, one_machine, seconds_in, top1_in
 from rscd_nb.study.road_surfaces import LABEL_COLOURS, ONE, STREAM
 
 # %% ../../nbs/study/traffic_figure.ipynb #f0b8221e
@@ -68,8 +56,9 @@ def _label(ax: Axes, means: pd.DataFrame, is_left: bool) -> None:
         )
 
 # %% ../../nbs/study/traffic_figure.ipynb #7d76755b
-_COLOURS = LABEL_COLOURS | {FREE: COLOURS["ddp"], BLOCKING: COLOURS["diloco"], SHORTENED: COLOURS["diloco"]}
-_COLOURS |= {OVERLAPPED: COLOURS["overlapped-diloco"], EAGER: COLOURS["eager-diloco"], NOLOCO: COLOURS["noloco"]}
+_FAMILIES = {"streaming_diloco": "diloco", "short_diloco": "diloco", "noloco": "noloco"}  # by key of `OPPONENTS`
+_FAMILIES |= {"overlapped_diloco": "overlapped-diloco", "eager_diloco": "eager-diloco"}
+_COLOURS = LABEL_COLOURS | {FREE: COLOURS["ddp"]} | {OPPONENTS[key]: COLOURS[name] for key, name in _FAMILIES.items()}
 
 
 def _means(scores: pd.DataFrame, budget: Budget) -> pd.DataFrame:  # a row per method: top1, margin, seconds
