@@ -12,6 +12,7 @@ import pandas as pd
 
 from rscd_nb.analysis.compare import only
 from rscd_nb.analysis.runs import Run
+from rscd_nb.base.labels import COLOURS
 from rscd_nb.study.pooled import pooled_outcomes
 
 # %% ../../nbs/study/more_workers.ipynb #506674b7
@@ -41,5 +42,6 @@ def sixteen_workers(
         run = next(r for r in runs if (r.record["arm"], r.setting.workers, r.setting.epochs) == (arm, 16, 8))
         bits = 8 * run.record["bytes_sent"] / run.record["steps"] / run.record["parameters"]
         outcome = only(table, workers=16, method=run.label.key)
-        rows.append({**outcome, "bits": bits, "label": label, "colour": run.label.colour})
+        colour = COLOURS.get(run.label.method.family, COLOURS["gossip"])  # the custom strategies subclass it
+        rows.append({**outcome, "bits": bits, "label": label, "colour": colour})
     return pd.DataFrame(rows, index=pd.Index([*labels]))
