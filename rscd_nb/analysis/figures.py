@@ -37,7 +37,7 @@ def spread_out(centers: Sequence[float], heights: float | Sequence[float]) -> li
 
 def _label_ends(ax: Axes) -> None:
     "Name the curves to the right of the axes, with a thin line from each name to its curve."
-    ends = (ax.transData + ax.transAxes.inverted()).transform([line.get_xydata()[-1] for line in ax.lines])
+    ends = (ax.transData + ax.transAxes.inverted()).transform([np.asarray(line.get_xydata())[-1] for line in ax.lines])
     for line, end, place in zip(ax.lines, ends, spread_out([*ends[:, 1]], 0.06), strict=True):
         colour = line.get_color()
         arrow = dict(arrowstyle="-", relpos=(0, 0.5), color=colour, lw=0.6, alpha=0.6, shrinkA=0, shrinkB=2)
@@ -50,8 +50,9 @@ def draw_step_times(
 ) -> Figure:
     "A step as a multiple of computing alone, against the time that gradients take on the network."
     fig, ax = plt.subplots(figsize=(7.5, 3.4), layout="constrained")
-    for (label, colour), group in rows.sort_values("sending", kind="stable").groupby(["label", "colour"], sort=False):
-        ax.plot(group["sending"], group["ratio"], marker="o", ms=5, lw=1.5, color=colour, label=label)
+    for label, group in rows.groupby("label", sort=False):
+        group = group.sort_values("sending")
+        ax.plot(group["sending"], group["ratio"], marker="o", ms=5, lw=1.5, color=group["colour"].iloc[0], label=label)
     ax.set(ylabel="step time / compute time", xscale="log", yscale="log")
     ax.set(xlabel="gradient transfer time / compute time")
     ax.set_ylim(bottom=0.9)

@@ -12,7 +12,7 @@ import math
 import signal
 import time
 import warnings
-from collections.abc import Iterator, Sequence
+from collections.abc import Generator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
@@ -164,7 +164,7 @@ def set_up(
 
 
 @contextmanager
-def worker_group() -> Iterator[World]:
+def worker_group() -> Generator[World]:
     "Join the process group of a benchmark on an emulated network, with one thread and no log."
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # a terminal's Ctrl-C reaches this process, too; the launcher ends it
     torch.set_num_threads(1)
