@@ -5,7 +5,7 @@
 # %% auto #0
 __all__ = []
 
-# %% ../../nbs/study/traffic_figure.ipynb #85594218
+# %% ../../nbs/study/traffic_figure.ipynb #91840699
 from collections.abc import Sequence
 from textwrap import wrap
 
@@ -17,9 +17,9 @@ from matplotlib.figure import Figure
 from scipy.optimize import isotonic_regression
 
 from rscd_nb.analysis.statistics import interval
-from rscd_nb.base.methods import colour_of_label
+from rscd_nb.base.labels import COLOURS
 from rscd_nb.study.equal_traffic import BASELINES, UNLIMITED, Budget, one_machine, seconds_in, top1_in
-from rscd_nb.study.road_surfaces import ONE, STREAM
+from rscd_nb.study.road_surfaces import LABEL_COLOURS, ONE, STREAM
 
 # %% ../../nbs/study/traffic_figure.ipynb #f0b8221e
 def _spread(centers: Sequence[float], heights: Sequence[float]) -> list[float]:
@@ -56,6 +56,13 @@ def _label(ax: Axes, means: pd.DataFrame, is_left: bool) -> None:
         )
 
 # %% ../../nbs/study/traffic_figure.ipynb #7d76755b
+_FAMILIES = {"streaming_diloco": "diloco", "short_diloco": "diloco", "noloco": "noloco"}  # by key of `BASELINES`
+_FAMILIES |= {"overlapped_diloco": "overlapped-diloco", "eager_diloco": "eager-diloco"}
+_COLOURS = (
+    LABEL_COLOURS | {UNLIMITED: COLOURS["ddp"]} | {BASELINES[key]: COLOURS[name] for key, name in _FAMILIES.items()}
+)
+
+
 def _means(scores: pd.DataFrame, budget: Budget) -> pd.DataFrame:  # a row per method: top1, margin, seconds
     top1 = top1_in(scores, budget)
     shown = [method for method in (UNLIMITED, *BASELINES.values(), STREAM) if method in top1]
@@ -70,7 +77,7 @@ def _draw_one_machine(ax: Axes, alone: pd.DataFrame) -> None:
 
 def _draw_methods(ax: Axes, means: pd.DataFrame) -> None:
     for method, row in means.iterrows():
-        color = colour_of_label(str(method))
+        color = _COLOURS[str(method)]
         style: dict = {
             "color": color,
             "mfc": "white" if method == UNLIMITED else color,
