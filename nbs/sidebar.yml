@@ -433,6 +433,13 @@ website:
               - data/prepare/class_folders.ipynb
               - data/prepare/stale_splits.ipynb
               - data/prepare/sequences.ipynb
+      - section: Experiments
+        contents:
+          - experiments/pavements.ipynb
+          - experiments/machines_worth.ipynb
+          - experiments/stream_optimizers.ipynb
+          - experiments/sync_bn_steps.ipynb
+          - experiments/clock_check.ipynb
       - section: End-to-end tests
         contents:
           - experiments/study.ipynb

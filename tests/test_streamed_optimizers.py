@@ -11,7 +11,7 @@ from rscd_nb.distributed.replica.noise import fits
 from rscd_nb.distributed.wrapper.loop_check import is_streamable
 
 ROOT = Path(__file__).resolve().parent.parent
-MARGINS = {"GPT": 0.03, "CIFAR-10": -1.0}  # as in config/study/stream_optimizers.py
+MARGINS = {"GPT": 0.03, "CIFAR-10": -1.0}  # as in nbs/experiments/stream_optimizers.ipynb
 LABELS = {"AdamW8bit": "bitsandbytes' 8-bit AdamW", "Muon": "Muon, with AdamW for the other parameters"}
 DDP, STREAM = 0, 18  # intervals
 

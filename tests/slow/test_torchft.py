@@ -1,13 +1,14 @@
-"""Train one small network with our DiLoCo and with torchft's, and compare the weights.
+"""Our DiLoCo and torchft's train one small network to the same weights.
 
-torchft 0.2.0 needs opentelemetry-sdk 1.39, which wandb does not accept, so install both in a separate environment.
-torchrun --standalone --nproc-per-node 2 config/study/diloco_torchft.py
-"""
+torchft 0.2.0 needs opentelemetry-sdk 1.39, which wandb does not accept, so install both in a separate environment."""
 
 from importlib import import_module
+from importlib.util import find_spec
 
+import pytest
 import torch
 import torch.distributed as dist
+from gloo_workers import on_workers
 from torch import Tensor, nn
 from torch.nn.utils import parameters_to_vector
 
@@ -61,12 +62,9 @@ def theirs() -> Tensor:
     return parameters_to_vector(model.parameters()).detach()
 
 
-if __name__ == "__main__":
-    dist.init_process_group("gloo")
+@pytest.mark.skipif(not find_spec("torchft"), reason="torchft is not installed")
+@on_workers(2)
+def test_diloco_ends_where_torchft_does() -> None:
     expected, found = theirs(), ours()
     trained = (expected - parameters_to_vector(new_model().parameters()).detach()).norm()
-    error = ((found - expected).norm() / trained).item()
-    if dist.get_rank() == 0:
-        print(f"the weights differ by {error:.1e} of the distance trained")
-    dist.destroy_process_group()
-    assert error < 1e-5
+    assert (found - expected).norm() / trained < 1e-5
