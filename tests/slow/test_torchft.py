@@ -1,6 +1,7 @@
 """Our DiLoCo and torchft's train one small network to the same weights.
 
-torchft 0.2.0 needs opentelemetry-sdk 1.39, which wandb does not accept, so install both in a separate environment."""
+torchft 0.2.0 needs opentelemetry-sdk 1.39, which wandb does not accept, so install both in a separate environment.
+On Python 3.14, pip builds torchft from its source, which needs Rust."""
 
 from importlib import import_module
 from importlib.util import find_spec
