@@ -65,6 +65,7 @@ def resumed_loss(weights: dict, gossip: dict, **options: Any) -> float:
     return training.run(8)
 
 
+@pytest.mark.slow
 @on_workers(2)
 def test_messages_of_another_compression_are_refused():
     for options, last in ({}, "lowrank"), (DILOCO, "topk"):
@@ -85,6 +86,7 @@ def test_other_compression_is_converted():
             assert resumed_loss(*state, **options, compression=name) == pytest.approx(same, rel=0.1)
 
 
+@pytest.mark.slow
 @on_workers(3)
 def test_other_options_are_refused():
     lowrank, auto = dict(compression="lowrank", topology="ring"), dict(sync_every="auto")

@@ -118,6 +118,7 @@ BUILT_IN = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keys", BUILT_IN.values(), ids=BUILT_IN)
 def test_older_records_get_the_time_of_the_recording(keys):
     recorder, pattern, sent = record(**keys)
@@ -187,6 +188,7 @@ def test_exchange_that_a_validation_mixes_is_waited_for():
     assert seconds(record(validate_every=4, **keys)[1]) == pytest.approx(seconds(record(**keys)[1]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     ["shared moment", "stream", "Streaming DiLoCo", "overlapped all-gather", "two bits", "push-sum", "eager DiLoCo"],

@@ -8,7 +8,11 @@ import unittest
 from collections.abc import Iterator
 from pathlib import Path
 
+import pytest
+
 import rscd_nb
+
+pytestmark = pytest.mark.slow
 
 PACKAGE = Path(rscd_nb.__file__).parent
 sys.path.append(str(PACKAGE.parent / ".ci"))

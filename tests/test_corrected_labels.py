@@ -46,6 +46,7 @@ def move(folder: Path, moves: dict[str, str]) -> None:
         (folder / old).rename(folder / new)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("out", ["photos", "dataset"])
 @pytest.mark.parametrize("correction", CORRECTIONS)
 def test_old_split_is_refused_and_the_remedy_works(photos, out, correction):
@@ -68,6 +69,7 @@ def follow_remedy(root: Path, why: str) -> dict[str, int]:
     return trained_classes(root.with_name(f"{root.name}-new"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("out", ["photos", "dataset"])
 @pytest.mark.parametrize("deleted", ["a", "abcdefgh"])
 def test_deleted_images_are_not_trained_on(photos, out, deleted):
@@ -77,6 +79,7 @@ def test_deleted_images_are_not_trained_on(photos, out, deleted):
     assert sum(follow_remedy(root, "no longer in the class folders").values()) == 12 - len(deleted)
 
 
+@pytest.mark.slow
 def test_run_that_has_begun_may_finish(photos):
     split_photographs(photos)
     before = trained_classes(photos)
@@ -91,6 +94,7 @@ def test_class_folders_may_be_deleted_altogether(photos):
     assert check_labels(photos) == ""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("move", [False, True])
 @pytest.mark.parametrize("out", ["photos", "dataset"])
 def test_corrected_labels_file(photos, out, move):

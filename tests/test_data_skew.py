@@ -67,17 +67,20 @@ def test_sorted_shards():
             assert ["different distributions" in line for line in lines] == ([] if dist.get_rank() else [True])
 
 
+@pytest.mark.slow
 @on_workers(2)
 def test_accumulated_gradients():
     assert has_fallen_back(train(*start(), SORTED, range(40), batch=32, micro_batches=4))
 
 
+@pytest.mark.slow
 @on_workers(2)
 def test_methods_that_do_as_told():
     for method, options in ("gossip", {"correct_noise": False}), ("diloco", {}), ("local-sgd", {}):
         assert not has_fallen_back(train(*start(method=method, **options), SORTED, range(34))), method
 
 
+@pytest.mark.slow
 @on_workers(2)
 def test_resumed_before_the_fallback():
     """Between the report that shows the skew and the comparison that acts on it."""
@@ -140,6 +143,7 @@ def check_iid_shards(seeds, steps):
         assert not has_fallen_back(model), (seed, batch, optimizer)
 
 
+@pytest.mark.slow
 @on_workers(2)
 def test_iid_shards():
     check_iid_shards(range(6), 33)

@@ -194,6 +194,7 @@ def resumed(saved: list, *without: str) -> nn.Module:
     return model
 
 
+@pytest.mark.slow
 @on_workers(2)
 def test_resumed_fallback():
     """The error feedback is part of the state, so a resumed run ends with the same bits.

@@ -16,6 +16,8 @@ from rscd_nb.reporting.datasets import data_section
 from rscd_nb.reporting.run_set import load_run_set
 from rscd_nb.training.train import train
 
+pytestmark = pytest.mark.slow
+
 SMALL = dict(model="narrow_resnet", width=8, crop=16, val_crop=16, val_resize=16, padding=1, flip=False, lr=0.01)
 SMALL |= dict(batch_size=32, epochs=20, eval_every=20, wandb=False, device="cpu", bn_images=128)
 CLASSES = ("cat", "dog")

@@ -29,6 +29,7 @@ def test_frequent_evaluations():
             assert are_equal(score(model.eval())), (method, every, first)
 
 
+@pytest.mark.slow
 @on_workers(2)
 def test_evaluation_after_one_rank_has_edited_its_weights():
     """A clamp may change only one replica, which then sends later than its peer."""
@@ -57,6 +58,7 @@ def with_teacher(model, steps, teacher, is_training, is_after_step, evaluated=No
     return state_of(model)
 
 
+@pytest.mark.slow
 @on_workers(2)
 def test_teachers_change_no_bit():
     expected = with_teacher(wrap(net()), 6, net(), True, False)
@@ -65,6 +67,7 @@ def test_teachers_change_no_bit():
         assert torch.equal(with_teacher(model, 6, model.module if is_direct else model, is_training, False), expected)
 
 
+@pytest.mark.slow
 @on_workers(2)
 def test_evaluation_beside_a_teacher():
     """In the teacher's mode and through the same helper, with either of them calling the module directly."""
@@ -108,6 +111,7 @@ def test_ranks_arrive_apart():
         assert are_equal(score(model))
 
 
+@pytest.mark.slow
 @on_workers(3)
 def test_outer_step_of_a_reduce_scatter():
     found = []

@@ -15,6 +15,8 @@ from rscd_nb.jobs.run_names import find_run
 from rscd_nb.training.run import Run
 from rscd_nb.training.train import train
 
+pytestmark = pytest.mark.slow
+
 REFUSAL = "is being written by another process"
 
 

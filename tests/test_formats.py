@@ -124,6 +124,7 @@ def error_of_training(config: Config, folder: Path) -> str:
     return str(error.value)
 
 
+@pytest.mark.slow
 def test_newer_checkpoint_of_one_rank_stops_all(stored):
     folder = run_in(stored / "stopped")
     (path,) = folder.glob("checkpoints/step-*/rank1.pt")

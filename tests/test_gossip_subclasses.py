@@ -3,12 +3,15 @@
 import unittest
 from functools import partial
 
+import pytest
 import torch.distributed as dist
 from device_fixture import Results
 from loguru import logger
 from rule_runs import WORKERS, assert_agree, cases_of, train
 
 from rscd_nb.algorithms.gossip import Gossip
+
+pytestmark = pytest.mark.slow
 
 
 class Counting(Gossip):

@@ -90,6 +90,7 @@ def test_default_has_intervals_by_size_and_the_bytes_of_one_interval():
     assert not Training(**STREAM, process_group=pair).run(3).is_by_size
 
 
+@pytest.mark.slow
 @on_workers(4)
 def test_resumes_with_the_same_bits_with_fragments_in_flight():
     for options in (STREAM, dict(sync_every=1, overlap=1), dict(sync_every=4, overlap=3, topology="complete")):
@@ -99,6 +100,7 @@ def test_resumes_with_the_same_bits_with_fragments_in_flight():
         assert torch.equal(training.resumed(**options).run(25).weights(), training.run(25).weights())
 
 
+@pytest.mark.slow
 @on_workers(4)
 def test_pruned_weights_stay_zero():
     weight = (training := Training(**STREAM).run(40)).net[2].weight
@@ -109,6 +111,7 @@ def test_pruned_weights_stay_zero():
     assert not training.run(40).net[2].weight[~kept].any() and training.is_by_size
 
 
+@pytest.mark.slow
 @on_workers(4)
 def test_auto_probes_and_mixes_no_fragment_early():
     training, probes, early = Training(sync_every="auto"), [], []

@@ -6,7 +6,10 @@ import unittest
 from pathlib import Path
 
 import jedi
+import pytest
 from lint import ROOT, example_errors
+
+pytestmark = pytest.mark.slow
 
 PAGE = """# A page
 

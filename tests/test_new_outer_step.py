@@ -19,6 +19,8 @@ from rscd_nb.config import TrainConfig
 from rscd_nb.core import UserError
 from rscd_nb.distributed.comm.process_group import World, process_group
 
+pytestmark = pytest.mark.slow
+
 PAGE = (Path(__file__).parent.parent / "docs/architecture.md").read_text()
 SIZE = 512  # weights: two blocks in each of two fragments
 

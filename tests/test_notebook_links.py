@@ -4,8 +4,11 @@ from pathlib import Path
 from urllib.parse import unquote, urldefrag
 
 import nbformat
+import pytest
 from bs4 import BeautifulSoup
 from nbconvert import HTMLExporter
+
+pytestmark = pytest.mark.slow
 
 NBS = Path(__file__).resolve().parents[1] / "nbs"
 

@@ -20,6 +20,8 @@ from rscd_nb.reporting.run_set import load_run_set
 from rscd_nb.reporting.summary import summary
 from rscd_nb.training.divergence import DIVERGED
 
+pytestmark = pytest.mark.slow
+
 MACHINES = Machines(0.05, nodes=8, per_node=1, between=Link(1e-4, 100e6 / 8))
 SMALL = {"model": "narrow_resnet", "width": 8, "epochs": 3}
 GOSSIP = {"strategy": "gossip"}

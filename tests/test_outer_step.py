@@ -82,6 +82,7 @@ def test_model_stays_after_the_rate_drops_to_zero():
         assert after > before - 1 and drifts[1] < drifts[0] / 4, (options, before, after, drifts)
 
 
+@pytest.mark.slow
 @on_workers(3)
 def test_replicas_with_different_rates_share_a_reference_and_resume_exactly():
     for options in (DILOCO, STREAM | {"topology": "complete"}):
@@ -108,6 +109,7 @@ def test_default_diloco_is_the_reference():
     torch.testing.assert_close(training.weights(), nn.utils.parameters_to_vector(expected[0].parameters()))
 
 
+@pytest.mark.slow
 @on_workers(2)
 def test_one_replica_takes_the_outer_step():
     alone = [dist.new_group([rank]) for rank in range(2)][dist.get_rank()]

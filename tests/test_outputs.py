@@ -9,10 +9,13 @@ from pathlib import Path
 from unittest.mock import patch
 
 import nbformat
+import pytest
 from execute import PANELS, ROOT, STUDY_PAGES, TUTORIALS, WALKTHROUGH, has_outputs, notebooks
 from outputs import MAX_MODULE_BYTES, max_bytes, problems, refresh, trim
 
 from rscd_nb.custom.exports import is_added
+
+pytestmark = pytest.mark.slow
 
 
 def outputs_of(name: str) -> list[dict]:

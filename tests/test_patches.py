@@ -6,7 +6,11 @@ import unittest
 from collections.abc import Iterator
 from pathlib import Path
 
+import pytest
+
 from rscd_nb.custom.exports import is_added
+
+pytestmark = pytest.mark.slow
 
 PACKAGE = Path(__file__).resolve().parent.parent / "rscd_nb"
 # Their packages mean these to be set.

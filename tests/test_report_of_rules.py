@@ -29,6 +29,8 @@ from rscd_nb.reporting.training_setup import training_section
 from rscd_nb.training.identity.own_files import keep_files
 from rscd_nb.training.train import train
 
+pytestmark = pytest.mark.slow
+
 RULES = """
 from torch import nn
 from rscd_nb.algorithms.update_rule import UpdateRule

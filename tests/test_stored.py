@@ -9,6 +9,7 @@ import unittest
 from contextlib import chdir
 from pathlib import Path
 
+import pytest
 import torch
 from kept import STORED, config_of, extract, run_in, unpack
 from stored_wrappers import CASES, failures
@@ -114,6 +115,7 @@ class Pickles(unittest.TestCase):
                 module.load_state_dict(module.state_dict())  # calls the hook
                 torch.testing.assert_close(module(stored["inputs"]), stored["outputs"])
 
+    @pytest.mark.slow
     def test_saved_again_without_this_package(self):
         torch.save([stored["module"] for stored in self.stored.values()], file := io.BytesIO())
         subprocess.run([sys.executable, "-c", LOAD_WITHOUT_PACKAGE], input=file.getvalue(), check=True)

@@ -12,6 +12,8 @@ from rscd_nb.algorithms.toy_problems import Quadratics, iterates
 from rscd_nb.config import TrainConfig
 from rscd_nb.distributed.comm.process_group import World, process_group
 
+pytestmark = pytest.mark.slow
+
 STUDY = Path(__file__).parents[1] / "config/study"
 RULE = runpy.run_path(str(STUDY / "overlapped_diloco.py"))["OverlappedDiLoCo"]
 KEYS = dict(sync_every=4, lr=0.01, outer_lr=0.7, outer_momentum=0.6)

@@ -84,6 +84,7 @@ class TrainStep(unittest.TestCase):
         cfg = TrainConfig(crop=8, accumulate=3, weight_decay=0, warmup_epochs=0, **settings)
         return make_workers(model, cfg, 10, self.world)
 
+    @pytest.mark.slow
     def test_backward_is_within_three_frames(self):
         backward, depths = torch.Tensor.backward, []
 
@@ -143,6 +144,7 @@ class TrainStep(unittest.TestCase):
             trained(self.world, dict(strategy="gossip", simulate=2, order="atc", rounds_per_step=2, bucket_mb=1))
         self.assertEqual([name for name, spy in spies.items() if not spy.called], [])
 
+    @pytest.mark.slow
     def test_suggested_edit_of_the_mixing_reaches_every_format(self):
         """With a limit of zero nothing is mixed, so the format, the group and the mixing weight have no effect."""
         cells = nbformat.read(ROOT / "nbs/distributed/engine.ipynb", 4).cells
