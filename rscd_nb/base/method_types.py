@@ -29,6 +29,10 @@ class Method:
         raise NotImplementedError
 
     @property
+    def has_own_momentum(self) -> bool:
+        return False
+
+    @property
     def unused(self) -> set[str]:
         "The keys of other methods, which have no effect on this one."
         keys = {*METHOD_KEYS} - {field.name for field in fields(self)}
@@ -165,10 +169,11 @@ class Rule(NamedTuple):
     colours: tuple[str, ...] = ()  # its own, then shades for its variants; empty: those of custom strategies
     defaults: Mapping[str, Any] = {}  # of training keys
     has_peers: bool = True  # False if it averages over all workers, whatever the topology
+    has_own_momentum: bool = False  # whether it reads `momentum` in place of the optimizer
 
 
 RULES = {  # by strategy
-    "qgm": Rule("quasi-global momentum", "qgm:QuasiGlobalMomentum", ("#AA4499", "#D08FC5")),
+    "qgm": Rule("quasi-global momentum", "qgm:QuasiGlobalMomentum", ("#AA4499", "#D08FC5"), has_own_momentum=True),
     "gradient-tracking": Rule("gradient tracking", "gradient_tracking:GradientTracking", ("#117733", "#5FAF7A")),
     "exact-diffusion": Rule("exact diffusion", "exact_diffusion:ExactDiffusion", ("#999933", "#C2C270")),
     "push-sum": Rule("push-sum", "push_sum:PushSum", ("#CC6677", "#E3A5AF")),
@@ -210,6 +215,10 @@ class RuleMethod(Method):
     @property
     def name(self) -> str:
         return self.rule.name
+
+    @property
+    def has_own_momentum(self) -> bool:
+        return self.rule.has_own_momentum
 
     @property
     def family(self) -> str:

@@ -122,7 +122,7 @@ class GossipDataParallel(DDPInterface):
         sync_every: Steps between two exchanges of a weight, or "auto" to adapt to the link.
         overlap: Steps until a fragment is mixed. This or either of the next two selects streaming gossip.
         outer_lr, outer_momentum: Either selects a fixed outer step, SGD with Nesterov momentum.
-            Default: an adaptive step for two replicas, and a fixed one that suits `sync_every` for more.
+            Default: an adaptive step for two replicas, and a smoothed one for more. Both follow the learning rate.
         order: "atc" mixes before the forward pass, "awc" before the update. Default: chosen by `between`.
         rounds_per_step: Gossip rounds per step. Default: one, or that of a loaded state.
         between: "workers", or "machines" to average gradients within each machine and gossip between machines.

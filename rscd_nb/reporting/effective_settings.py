@@ -21,7 +21,7 @@ def _ignored(row: Row, same_strategy: Sequence[Row]) -> set[str]:
     factors, method = row.factors, method_of(row.factors)
     keys = {*factors["unused"], *(key for key in factors if key.startswith("params.") and factors[key] is None)}
     keys |= method.unused
-    if not isinstance(method, CustomMethod) and method.family != "qgm":  # which has its own momentum
+    if not isinstance(method, CustomMethod) and not method.has_own_momentum:
         keys |= {"sgd": {"beta2"}, "muon": set()}.get(factors["optimizer"], {"momentum"})
     if row.all_runs[0].record.get("update_rule") and not isinstance(method, GossipMethod):
         defaults = {key: TrainConfig.model_fields[key].default for key in _ENGINE_KEYS}

@@ -150,7 +150,9 @@ def _optimizer_text(rows: Sequence[Row]) -> str:
         _unused_text(rows),
         about(rows, "clip_norm", "Gradients are clipped to a norm of {clip_norm}."),
         about(rows, lambda factors: factors["accumulate"] > 1, "Each step accumulates {accumulate} micro-batches."),
-        "Quasi-global momentum replaces Nesterov's." * any(row.factors["strategy"] == "qgm" for row in rows),
+        "Quasi-global momentum replaces Nesterov's."
+        if any(method_of(row.factors).has_own_momentum for row in rows)
+        else "",
         "A custom strategy may change these settings."
         * any(part_of(row, "strategy") and "unused_settings" not in row.all_runs[0].record for row in rows),
         f"Computation is in {either(rows, 'precision', precisions.__getitem__)}.",

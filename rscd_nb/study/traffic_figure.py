@@ -14,18 +14,12 @@ import numpy as np
 import pandas as pd
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
-from scipy.optimize import isotonic_regression
 
+from rscd_nb.analysis.figures import spread_out
 from rscd_nb.analysis.statistics import interval
 from rscd_nb.base.labels import COLOURS
 from rscd_nb.study.equal_traffic import BASELINES, UNLIMITED, Budget, one_machine, seconds_in, top1_in
 from rscd_nb.study.road_surfaces import LABEL_COLOURS, ONE, STREAM
-
-# %% ../../nbs/study/traffic_figure.ipynb #f0b8221e
-def _spread(centers: Sequence[float], heights: Sequence[float]) -> list[float]:
-    "Rising centers of labels, moved as little as possible so that the labels do not overlap."
-    offsets = np.cumsum(heights) - np.divide(heights, 2)
-    return [*isotonic_regression(centers - offsets).x + offsets]
 
 # %% ../../nbs/study/traffic_figure.ipynb #7fdce1c2
 _LINES, _LINE_LENGTH = 13, 16  # lines of text that fit into a panel, and characters of a line
@@ -41,7 +35,7 @@ def _label(ax: Axes, means: pd.DataFrame, is_left: bool) -> None:
     means, (low, high) = means.sort_values("top1"), ax.get_ylim()
     texts = [_lines(method) for method in means.index]
     x = means["seconds"].min() / 1.05 if is_left else means["seconds"].max() * 1.05
-    ys = _spread([*means["top1"]], [len(lines) * (high - low) / _LINES for lines in texts])
+    ys = spread_out([*means["top1"]], [len(lines) * (high - low) / _LINES for lines in texts])
     for (method, row), lines, y in zip(means.iterrows(), texts, ys):
         ax.annotate(
             "\n".join(lines),

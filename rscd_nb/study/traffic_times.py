@@ -12,6 +12,7 @@ import numpy as np
 
 from rscd_nb.analysis.run_patterns import pattern_of
 from rscd_nb.analysis.runs import Run
+from rscd_nb.base.method_types import DiLoCoMethod
 from rscd_nb.clock.cluster import NO_STRAGGLER, Scenario, Straggler
 from rscd_nb.clock.pattern import Event, Exchange, Pattern, Step
 from rscd_nb.clock.plans import Job, counted_bits, is_built_in, plan, with_final_mean
@@ -23,7 +24,7 @@ from rscd_nb.study.resnet_times import resnet_shapes
 
 # %% ../../nbs/study/traffic_times.ipynb #9420b217
 _POWERSGD = {"wire": "lowrank", "wire_rank": 8}
-_OVERLAPPED = "overlapped_diloco.py:OverlappedDiLoCo"
+_OVERLAPPED = ("overlapped-diloco", "overlapped_diloco.py:OverlappedDiLoCo")  # the same rule, as records name it
 
 
 def trained_job(run: Run) -> Job:
@@ -50,14 +51,14 @@ def _overlapped_diloco(job: Job, steps: int) -> Pattern:
 
 
 def _ended(pattern: Pattern, job: Job) -> Pattern:
-    has_shared_weights = job.cfg.strategy in ("diloco", _OVERLAPPED)
+    has_shared_weights = isinstance(job.cfg.method, DiLoCoMethod) or job.cfg.strategy in _OVERLAPPED
     return pattern.ending_with([]).then(Step(length=0)) if has_shared_weights else with_final_mean(pattern, job)
 
 # %% ../../nbs/study/traffic_times.ipynb #c058f54c
 def resnet_pattern(run: Run) -> Pattern:
     "A run's batches with ResNet-50's messages, then the wait for the last of them, and the final mean."
     trained, steps = trained_job(run), run.record["steps"]
-    if trained.cfg.strategy == _OVERLAPPED:
+    if trained.cfg.strategy in _OVERLAPPED:
         job = replace(trained, shapes=resnet_shapes())
         return _ended(_overlapped_diloco(job, steps), job)
     if not is_built_in(trained.cfg):

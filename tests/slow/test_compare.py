@@ -16,7 +16,7 @@ import pytest
 import torch
 from desks import LIMIT, joined
 
-from rscd_nb.base.methods import LABELS
+from rscd_nb.base.methods import METHODS
 from rscd_nb.jobs.netlab import obstacle
 
 SCRIPT = """
@@ -108,14 +108,14 @@ class EveryMethod(unittest.TestCase):
     def train(self, machines, options):
         for machine in machines:
             (machine.folder / "train.py").write_text(WITH_EACH)
-        line = f"run --nproc 2 {options} train.py {' '.join(LABELS)}"
+        line = f"run --nproc 2 {options} train.py {' '.join(METHODS)}"
         for machine, process in [(machine, machine.rscd(line)) for machine in machines]:
             self.assertEqual(process.wait(LIMIT), 0, machine.log.read_text())
         found = torch.load(machines[0].folder / "found.pt")
-        for method in LABELS:
+        for method in METHODS:
             self.assertGreater(found[method][0], 0.75, method)  # a guess is right in one of four
         torch.testing.assert_close(found["ddp-machines"][1], found["ddp"][1], rtol=0, atol=1e-5)
-        for method in LABELS.keys() - {"ddp", "ddp-machines"}:
+        for method in METHODS.keys() - {"ddp", "ddp-machines"}:
             self.assertGreater((found[method][1] - found["ddp"][1]).abs().max(), 1e-4, method)
 
     @pytest.mark.nightly
