@@ -18,6 +18,7 @@ SHIPPED = (  # found by rscd_nb.base.files in the package's folder _project, whe
     "nbs/analysis/runs_method.ipynb",
     "nbs/analysis/runs_results.ipynb",
     "nbs/experiments/clock_check.ipynb",
+    "nbs/experiments/equal_traffic.ipynb",
     "nbs/experiments/machines_worth.ipynb",
     "nbs/experiments/pavements.ipynb",
     "nbs/experiments/stream_optimizers.ipynb",

@@ -11,6 +11,7 @@ import nbformat
 import pandas as pd
 import pytest
 
+pytestmark = pytest.mark.slow
 ROOT = Path(__file__).parents[1]
 STUDY, BLOCKING = ROOT / "config/study", "streaming_diloco"
 

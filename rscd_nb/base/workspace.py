@@ -36,7 +36,15 @@ def _drop_dead_links(folder: Path) -> None:
         nbformat.write(notebook, page)
 
 # %% ../../nbs/base/workspace.ipynb #b5377a8d
-EXPERIMENTS = ("train", "clock_check", "machines_worth", "pavements", "stream_optimizers", "sync_bn_steps")
+EXPERIMENTS = (
+    "train",
+    "clock_check",
+    "equal_traffic",
+    "machines_worth",
+    "pavements",
+    "stream_optimizers",
+    "sync_bn_steps",
+)
 WORKING = ("config", "docs", "slurm", "nbs/start.ipynb", "nbs/explore", "nbs/tutorials")
 WORKING += tuple(f"nbs/experiments/{name}.ipynb" for name in EXPERIMENTS)
 RESULTS = ("reports/results.md", "reports/method.md", "reports/appendix.md", "reports/figures")  # the manual cites them

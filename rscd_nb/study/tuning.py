@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 # %% ../../nbs/study/tuning.ipynb #7f3b2c5f
 TRIALS, REFERENCE_TRIALS = 12, 6
 Keys = dict[str, Any]  # of a training configuration
-GRIDS = {  # the values of the tuned keys, besides the learning rate
+GRIDS: dict[str, tuple[float, ...]] = {  # the values of the tuned keys, besides the learning rate
     "outer_momentum": (0.0, 0.3, 0.6, 0.8, 0.9, 0.95),
     "outer_lr": (0.3, 0.5, 0.7, 1.0, 1.4, 2.0),
 }

@@ -60,6 +60,7 @@ def test_a_momentum_that_follows_the_learning_rate_differs_only_once_that_falls(
     problem, rates = Quadratics(3, dim=12), [0.01] * 20 + [0.001] * 20
 
     class Scheduled(RULE):
+        follows_lr: bool = False  # a subclass of a built-in rule declares its own hyperparameters
         lr = property(lambda self: rates[self.steps])
 
     fixed, following = (
