@@ -25,6 +25,8 @@ from rscd_nb.training import train as chapter
 from rscd_nb.training.checkpoint import peek_model
 from rscd_nb.training.run import Run
 
+pytestmark = pytest.mark.nightly
+
 os.environ["CUDA_VISIBLE_DEVICES"] = ""  # there may be more workers than GPUs
 
 MODELS = """from torch import nn

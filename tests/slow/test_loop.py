@@ -26,6 +26,8 @@ from rscd_nb.jobs.launch import run_workers
 from rscd_nb.training import batch_split
 from rscd_nb.training.train import train
 
+pytestmark = pytest.mark.nightly
+
 os.environ["CUDA_VISIBLE_DEVICES"] = ""  # there may be more workers than GPUs
 
 SMALL = TrainConfig(

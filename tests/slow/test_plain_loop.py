@@ -17,6 +17,8 @@ from rscd_nb.data.loader import eval_loader, train_loader
 from rscd_nb.data.pipeline import partition, read_dataset
 from rscd_nb.jobs.launch import run_workers
 
+pytestmark = pytest.mark.nightly
+
 RULES = f"{TESTS}/idiom_rules.py"
 METHODS = {
     "allreduce": (plain_loop.all_reduce, dict(strategy="allreduce")),

@@ -11,6 +11,8 @@ import psutil
 import pytest
 from desks import LIMIT, ROOT, SCRIPT, Machine, Scenario, joined
 
+pytestmark = pytest.mark.nightly
+
 LOOPBACK = {"127.0.0.1", "::1"}
 RSCD = f"{sys.executable} -m rscd_nb.cli"
 LINGERS = SCRIPT.replace("dist.destroy_process_group()", "import time; time.sleep(1); dist.destroy_process_group()")

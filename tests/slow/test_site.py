@@ -18,6 +18,8 @@ from crawl import Site
 
 from docs import code_sections
 
+pytestmark = pytest.mark.nightly
+
 ROOT = Path(__file__).resolve().parents[2]
 COPY = 'git ls-files -z --cached --others --exclude-standard | xargs -0 cp --parents -t "$0"; cd "$0"; git init -q'
 

@@ -9,7 +9,10 @@ import unittest
 import zipfile
 from pathlib import Path
 
+import pytest
 from stub_driver import stub_driver
+
+pytestmark = pytest.mark.nightly
 
 ROOT = Path(__file__).resolve().parents[2]
 PINS = dict(line.split("==") for line in (ROOT / "constraints.txt").read_text().split() if "==" in line)

@@ -6,6 +6,10 @@ import tempfile
 import unittest
 from pathlib import Path
 
+import pytest
+
+pytestmark = pytest.mark.nightly
+
 SCRIPT = """
 import os
 from pathlib import Path
