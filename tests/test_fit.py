@@ -156,7 +156,8 @@ class Fit(unittest.TestCase):
                 chapter.train(cfg, self.folder / "interrupted")
             except KeyboardInterrupt as interrupt:
                 error = interrupt  # with its traceback, as a kernel keeps it
-        self.assertLessEqual(set(threading.enumerate()), threads)
+        left = {thread for thread in threading.enumerate() if thread.name != "tqdm_monitor"}  # tqdm keeps its own
+        self.assertLessEqual(left, threads)
         self.assertIn("resume from the last checkpoint", str(error))
         self.assertLess("".join(traceback.format_exception(error)).count("\n"), 25)
         self.assertEqual(len(vars(error)["_render_traceback_"]()), 1)
