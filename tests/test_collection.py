@@ -129,5 +129,5 @@ def test_shards_count_every_case_once(project: Path) -> None:
 
 def test_markers_of_whole_files() -> None:
     quick, ci = ({test.name for test in suite.tests_of(part)} for part in ("quick", "ci"))
-    assert {"browser", "reports", "light", "slow/site", "experiments/slurm"} <= ci - quick
+    assert {"browser", "reports", "light", "slow/stored", "experiments/slurm"} <= ci - quick
     assert "tutorials/first_run" not in ci
