@@ -69,4 +69,5 @@ class MuonWithAdamW(Optimizer):
         with ProductsInFloat32() if group["params"][0].is_cpu else nullcontext():
             muon.step()
         for p, matrix in matrices.items():
-            p.copy_(matrix.view_as(p))
+            if matrix.data_ptr() != p.data_ptr():
+                p.copy_(matrix.view_as(p))
