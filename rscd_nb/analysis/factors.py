@@ -48,10 +48,10 @@ def _nodes(run: Run) -> str:
     for stage in record["took_part"]:
         workers = [machine[1] for machine in stage["machines"]]
         unequal = f" of {'+'.join(map(str, workers))} workers" * (len(set(workers)) > 1)
-        stages.append(counted(len(workers), "node") + unequal)
+        stages.append(counted(len(workers), "machine") + unequal)
     is_real = not (record["simulated"] or run.rule["workers_per_node"])
     per_node = (is_real and record["workers_per_node"]) or record["world_size"]
-    return ", then ".join(stages) or counted(record["world_size"] // per_node, "node")
+    return ", then ".join(stages) or counted(record["world_size"] // per_node, "machine")
 
 
 def _code(record: dict) -> Factors:

@@ -210,7 +210,8 @@ def _traffic_blocks(report: RunSet, rows: Sequence[Row]) -> Iterator[Block]:
         yield paragraph(
             "@fig-bytes shows the accuracy that each method reaches for its traffic.",
             "It omits those that send nothing, or do not count their bytes." * (len(sending) < len(rows)),
-            "Between machines, a node counts as one worker." * any(r.factors["between"] == "machines" for r in sending),
+            "In gossip between machines, a machine counts as one worker."
+            * any(r.factors["between"] == "machines" for r in sending),
         )
         subject = "Validation top-1 accuracy against the bytes sent so far"
         yield _curves_plot(report, sending, "bytes_sent", "bytes", subject, {"top1": METRICS["top1"]})

@@ -57,7 +57,7 @@ def published_for(row: Row, published: pd.DataFrame) -> pd.DataFrame:  # empty f
     ]
     gpus = lines["machines"].str.extract(r"\b(A\d+)\b")[0].fillna("")
     hardware, layout = row.factors["hardware"], (row.factors["workers"], row.factors["nodes"])
-    is_alike = layout == (8, "2 nodes") and " + " not in hardware
+    is_alike = layout == (8, "2 machines") and " + " not in hardware
     is_same = [bool(is_alike and gpu and re.search(rf"\b{gpu}\b", hardware)) for gpu in gpus]
     return lines.assign(gpu=gpus, is_same=is_same).sort_values("is_same", ascending=False, kind="stable")
 

@@ -166,7 +166,7 @@ def _caption(rows: Sequence[Row], columns: Iterable[str], has_intervals: bool) -
         "images/s": "Throughput in images/s is the median over epochs.",
         "sent": "Sent is the size of one worker's messages in the whole training"
         + (
-            ", or of one node for methods between machines."
+            ", or of one machine for methods between machines."
             if any(r.factors["between"] == "machines" for r in rows)
             else "."
         ),

@@ -76,8 +76,8 @@ def _preprocessing_text(rows: Sequence[Row]) -> str:
 
 # %% ../../nbs/reporting/training_setup.ipynb #f3ef7dd1
 _SYNC_BN = {
-    "machine": "The workers of a node share their BatchNorm statistics.",
-    "corrected": "Each node pools its BatchNorm statistics, corrected by their recent difference from all nodes'.",
+    "machine": "The workers of a machine share their BatchNorm statistics.",
+    "corrected": "Each machine pools its BatchNorm statistics, corrected by their recent difference from the mean.",
     "all": "All workers share their BatchNorm statistics.",
 }
 
@@ -189,7 +189,7 @@ def hardware_text(row: Row) -> str:
     if factors["simulated"]:
         workers, per_node = counted(factors["workers"], "worker"), factors["workers_per_node"]
         if per_node and 1 < per_node < factors["workers"]:
-            workers = f"{factors['workers'] // per_node} nodes of {per_node} workers,"
+            workers = f"{factors['workers'] // per_node} machines of {per_node} workers,"
         return plain(f"{workers} simulated in one {kind} process ({details})")
     link = f", over an {phrase('network', factors['network'])}" if factors["network"] else ""
     link += ", communicating by gloo" * (kind == "CPU" and factors["workers"] > 1)

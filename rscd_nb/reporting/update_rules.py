@@ -223,7 +223,7 @@ def _has_synchronous_start(factors: dict) -> bool:
 
 
 OPTIONS = (  # whether it applies, and its sentence with the values of factors in braces
-    (lambda f: f["between"] == "machines", "The workers of a node average their gradients and act as one worker."),
+    (lambda f: f["between"] == "machines", "The workers of a machine average their gradients and act as one worker."),
     (lambda f: f["sync_every"] == "auto", "The interval between exchanges and their format follow the measured link."),
     (lambda f: f["sync_every"] not in (1, "auto"), "The model is exchanged once in {sync_every} steps."),
     (lambda f: f["fragments"] > 1, "It is sent in {fragments} fragments."),
@@ -298,7 +298,7 @@ def has_topology(row: Row) -> bool:
 
 
 def _workers_per_replica(run: Run) -> int:
-    "The workers that act as one: those of a node if nodes of equal size gossip."
+    "The workers that act as one: those of a machine if machines of equal size gossip."
     if run.rule["between"] != "machines":
         return 1
     return run.rule["workers_per_node"] or run.record["workers_per_node"] or 1
@@ -307,7 +307,7 @@ def _workers_per_replica(run: Run) -> int:
 def _replicas_text(run: Run) -> str:
     size = _workers_per_replica(run)
     workers = counted(run.setting.workers if size == 1 else size, "worker")
-    return workers if size == 1 else f"{counted(run.setting.workers // size, 'node')} of {workers}"
+    return workers if size == 1 else f"{counted(run.setting.workers // size, 'machine')} of {workers}"
 
 
 def topology_of(run: Run) -> Topology | None:
@@ -334,8 +334,8 @@ MAX_TOPOLOGIES, MAX_ROUNDS = 5, 6
 def _draw_nodes(ax: Axes, workers: int) -> None:
     "Turn the circles of a round into boxes with a dot for each worker."
     dots, is_roomy = "●" * workers if workers <= 4 else f"{workers}×●", len(ax.texts) <= 4
-    for node, text in enumerate(ax.texts):
-        text.set(text=f"node {node}\n{dots}" if is_roomy else dots, fontsize=6.5 if is_roomy else 4)
+    for machine, text in enumerate(ax.texts):
+        text.set(text=f"machine {machine}\n{dots}" if is_roomy else dots, fontsize=5.5 if is_roomy else 4)
         text.set_bbox({"boxstyle": "round", "facecolor": "0.94", "edgecolor": "0.3"})
 
 
@@ -393,7 +393,7 @@ def _topology_blocks(rows: Sequence[Row]) -> Iterator[Block]:
     for (row, topology), *_ in kinds[:MAX_TOPOLOGIES]:
         label = f"{own_name(row.factors['topology'])}, {_replicas_text(row.all_runs[0])}"
         if (gap := row.all_runs[0].record.get("spectral_gap")) is not None:
-            label = re.sub(" (worker|node)", "\xa0\\1", label) + f", gap\xa0{gap:.2g}"
+            label = re.sub(" (worker|machine)", "\xa0\\1", label) + f", gap\xa0{gap:.2g}"
         topologies[f"{label} ({len(topologies) + 1})" if label in topologies else label] = topology
     names = {row: plain(row.name or own_name(rule_of(row.factors))) for row in rows}
     used = {names[some[0]]: either(some, "topology", own_name) for some in grouped(rows, names.get)}
@@ -413,7 +413,7 @@ def _topology_blocks(rows: Sequence[Row]) -> Iterator[Block]:
         some = f", for {MAX_TOPOLOGIES} of the {len(kinds)} topologies" * (len(kinds) > MAX_TOPOLOGIES)
         caption = f"Replicas that average their models (connected by lines) in {rounds}{some}."
         if max(sizes) > 1:
-            caption += " A box is a node, whose workers (dots) average their gradients and share one model."
+            caption += " A box is a machine, whose workers (dots) average their gradients and share one model."
         yield Plot(draw_topologies(topologies, sizes), "topologies", caption)
 
 # %% ../../nbs/reporting/update_rules.ipynb #840b9761
