@@ -363,6 +363,7 @@ website:
           - study/small_tasks.ipynb
           - study/tuning.ipynb
           - study/traffic_gpt.ipynb
+          - study/same_rate.ipynb
           - study/time_tables.ipynb
           - study/stream_tables.ipynb
           - study/results_numbers.ipynb
