@@ -57,6 +57,7 @@ from rscd_nb.study.road_surfaces import (
     POWERSGD,
     STREAM,
 )
+from rscd_nb.study.same_rate import SAME_RATE_ARMS, by_optimizer, same_rate_scores
 from rscd_nb.study.skew_statistics import ABLATIONS, DIRICHLET, DISJOINT, GOSSIP, IID, skew_scores
 from rscd_nb.study.traffic_gpt import gpt_losses, gpt_runs
 from rscd_nb.study.traffic_search import tuning_runs
@@ -190,7 +191,8 @@ def leads(setting: str, method: str) -> dict[str, int]:
 
 
 def test_every_method_with_test_scores_has_a_row():
-    assert [seeds[0].record["arm"] for seeds in scored_trainings(runs()) if not arm_of(seeds[0])[1]] == []
+    others = {seeds[0].record["arm"] for seeds in scored_trainings(runs()) if not arm_of(seeds[0])[1]}
+    assert others <= {*SAME_RATE_ARMS}
 
 
 def test_no_baseline_has_less_tuning_than_gossip_and_all_have_three_seeds():
@@ -347,6 +349,26 @@ def test_what_three_seeds_resolve_with_the_gpt():
     losses = gpt_losses(gpt_runs(RECORDS))
     signs = {label: sign(losses[STREAM] - losses[label]) for label in losses.drop(columns=STREAM)}
     assert signs == {UNLIMITED: 1, BLOCKING: 0, OVERLAPPED: 0}
+
+
+# At All-Reduce's learning rate
+
+
+def at_adamws_rate() -> pd.DataFrame:
+    return by_optimizer(same_rate_scores(runs()))["AdamW"]
+
+
+def test_gossip_misses_the_goal_by_about_as_much_as_with_its_tuned_rate():
+    top1 = at_adamws_rate()
+    assert (top1[UNLIMITED] - top1[STREAM]).mean() > 1
+    assert abs((top1[STREAM] - top1_of("eight_slow")[STREAM]).mean()) < 0.5
+
+
+def test_gossip_leads_overlapped_streaming_diloco_at_twice_its_best_rate():
+    top1 = at_adamws_rate()
+    assert sign(top1[STREAM] - top1[OVERLAPPED]) == 1
+    rates = {seeds[0].record["arm"]: seeds[0].record["config"]["train"]["lr"] for seeds in scored_trainings(runs())}
+    assert rates["same_rate_adamw_overlapped_diloco"] == 2 * rates["eight_slow_overlapped_diloco"]
 
 
 # Non-IID data

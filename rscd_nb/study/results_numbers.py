@@ -42,6 +42,7 @@ from rscd_nb.study.road_surfaces import (
     STREAM,
     link_name,
 )
+from rscd_nb.study.same_rate import by_optimizer, same_rate_scores
 from rscd_nb.study.skew_recipe import recipe_figures, recipe_scores
 from rscd_nb.study.skew_statistics import ABLATIONS, DIRICHLET, DISJOINT, GOSSIP, share_of_bytes, skew_scores
 from rscd_nb.study.traffic_gpt import gpt_losses, gpt_runs
@@ -139,6 +140,14 @@ def _traffic_findings(runs: list[Run]) -> Numbers:
         "overlapped_difference": points(*interval(on_slow[STREAM] - on_slow[OVERLAPPED])),
     }
 
+# %% ../../nbs/study/results_numbers.ipynb #885d2bc7
+def _same_rate(runs: list[Run]) -> Numbers:
+    top1 = by_optimizer(same_rate_scores(runs))["AdamW"]
+    return {
+        "same_rate_loss": _size(top1[UNLIMITED] - top1[STREAM]),
+        "same_rate_lead": _size(top1[STREAM] - top1[OVERLAPPED]),
+    }
+
 # %% ../../nbs/study/results_numbers.ipynb #ef6eb38f
 def _gpt(records: str | Path) -> Numbers:
     losses = gpt_losses(gpt_runs(records))
@@ -202,6 +211,7 @@ def results_numbers(
         **_slowest_link(trained, times, steps),
         **_traffic_protocol(runs),
         **_traffic_findings(runs),
+        **_same_rate(runs),
         **_gpt(records),
         **_skewed_fine_tuning(runs),
         **_skewed_from_scratch(runs),
