@@ -257,9 +257,9 @@ def test_rounding_leaves_the_dilocos_and_local_sgd_the_same_bits_at_a_gigabit():
 
 def test_only_the_winners_were_repeated_with_reduce_scatter():
     repeated = {run.record["arm"] for run in runs() if run.rule.get("exchange") == "reduce-scatter"}
-    assert {arm for arm in repeated if "short_diloco" not in arm} == {
-        f"eight_{s}_streaming_diloco" for s in ("slow", "fast")
-    }
+    from_the_start = "short_diloco", "int8_diloco"
+    winners = {f"eight_{link}_streaming_diloco" for link in ("slow", "fast")}
+    assert {arm for arm in repeated if not arm.endswith(from_the_start)} == winners
 
 
 def test_streaming_gossip_finishes_before_every_baseline_that_blocks_for_as_many_steps():
