@@ -331,10 +331,13 @@ def topology_of(run: Run) -> Topology | None:
 MAX_TOPOLOGIES, MAX_ROUNDS = 5, 6
 
 
-def _draw_nodes(ax: Axes, workers: int) -> None:
+def _draw_machines(ax: Axes, workers: int) -> None:
     "Turn the circles of a round into boxes with a dot for each worker."
-    dots, is_roomy = "●" * workers if workers <= 4 else f"{workers}×●", len(ax.texts) <= 4
-    for machine, text in enumerate(ax.texts):
+    numbers = [text for text in ax.texts if text.get_text()]  # a graph's edges are empty annotations
+    dots, is_roomy = "●" * workers if workers <= 4 else f"{workers}×●", len(numbers) <= 4
+    for circles in [*ax.collections]:
+        circles.remove()
+    for machine, text in enumerate(numbers):
         text.set(text=f"machine {machine}\n{dots}" if is_roomy else dots, fontsize=5.5 if is_roomy else 4)
         text.set_bbox({"boxstyle": "round", "facecolor": "0.94", "edgecolor": "0.3"})
 
@@ -357,12 +360,12 @@ def draw_topologies(topologies: dict[str, Topology], workers_per_replica: Iterab
             ax.set_title(title * (number <= len(topology.rounds)), fontsize=8)
             ax.axis("off")
             if workers > 1:
-                _draw_nodes(ax, workers)
+                _draw_machines(ax, workers)
         text = figure_text(label, 16)
-        line[0].text(-0.05, 0.5, text, transform=line[0].transAxes, ha="right", va="center", fontsize=8)
+        line[0].text(-0.15, 0.5, text, transform=line[0].transAxes, ha="right", va="center", fontsize=8)
     return fig
 
-
+# %% ../../nbs/reporting/update_rules.ipynb #c2dd8aaf
 def _gaps_text(rows: Sequence[Row]) -> str:
     gaps = dict.fromkeys(
         f"{gap:.2g} for {plain(own_name(row.factors['topology']))} with {_replicas_text(row.all_runs[0])}"

@@ -6,6 +6,8 @@
 __all__ = []
 
 # %% ../../nbs/study/same_rate.ipynb #c750d44e
+from pathlib import Path
+
 import pandas as pd
 
 from rscd_nb.analysis.number_format import with_margin
@@ -13,6 +15,7 @@ from rscd_nb.analysis.runs import Run
 from rscd_nb.analysis.statistics import interval
 from rscd_nb.study.equal_traffic import OVERLAPPED, UNLIMITED, scored_trainings
 from rscd_nb.study.road_surfaces import STREAM, marked
+from rscd_nb.study.traffic_gpt import read_gpt_runs
 
 # %% ../../nbs/study/same_rate.ipynb #ebca5198
 OPTIMIZERS = {"sgd": "SGD", "adamw": "AdamW", "muon": "Muon"}
@@ -22,38 +25,53 @@ SAME_RATE_ARMS = {"eight_allreduce": (OPTIMIZERS["adamw"], UNLIMITED)} | {
     for optimizer in OPTIMIZERS
     for method in METHODS
 }
+_COLUMNS = ["optimizer", "method", "lr", "seed", "score"]
 
-
+# %% ../../nbs/study/same_rate.ipynb #6f251394
 def same_rate_scores(
     runs: list[Run],  # of any experiments
 ) -> pd.DataFrame:  # a row per run
-    "The test accuracies at All-Reduce's learning rate."
+    "The ResNet's test accuracies at All-Reduce's learning rate."
     rows = [
         (*SAME_RATE_ARMS[run.record["arm"]], run.record["config"]["train"]["lr"], run.seed, run.record["test"]["top1"])
         for seeds in scored_trainings(runs)
         for run in seeds
         if run.record["arm"] in SAME_RATE_ARMS
     ]
-    return pd.DataFrame(rows, columns=["optimizer", "method", "lr", "seed", "top1"])
+    return pd.DataFrame(rows, columns=_COLUMNS)
+
+
+def same_rate_losses(
+    records: str | Path,  # folder with equal_traffic_gpt.csv
+) -> pd.DataFrame:  # a row per run
+    "The GPT's validation losses at All-Reduce's learning rate."
+    rows = [
+        (*SAME_RATE_ARMS[run["arm"]], run["setting"]["lr"], run["seed"], run["loss"])
+        for run in read_gpt_runs(records).to_dict("records")
+        if run["is_final"] and run["arm"] in SAME_RATE_ARMS
+    ]
+    return pd.DataFrame(rows, columns=_COLUMNS)
 
 # %% ../../nbs/study/same_rate.ipynb #a4422445
 def by_optimizer(scores: pd.DataFrame) -> dict[str, pd.DataFrame]:  # a row per seed, a column per method
-    "The accuracies of each optimizer that is complete."
+    "The scores of each optimizer that is complete."
     tables = {
-        name: scores[scores["optimizer"] == name].pivot(index="seed", columns="method", values="top1")
+        name: scores[scores["optimizer"] == name].pivot(index="seed", columns="method", values="score")
         for name in OPTIMIZERS.values()
     }
-    return {name: top1 for name, top1 in tables.items() if {*top1} == {*METHODS.values()}}
+    return {name: table for name, table in tables.items() if {*table} == {*METHODS.values()}}
 
 
 def same_rate_table(
-    scores: pd.DataFrame,  # by `same_rate_scores`
+    scores: pd.DataFrame,  # by `same_rate_scores` or `same_rate_losses`
+    digits: int = 1,
+    unit: str = " %",
 ) -> pd.DataFrame:  # ready to print
-    "All-Reduce's accuracy with each optimizer, and the other methods' paired differences from it."
+    "All-Reduce's score with each optimizer, and the other methods' paired differences from it."
     rows = []
-    for optimizer, top1 in by_optimizer(scores).items():
+    for optimizer, table in by_optimizer(scores).items():
         (rate,) = {*scores.loc[scores["optimizer"] == optimizer, "lr"]}
-        reference = f"{with_margin(*interval(top1[UNLIMITED]), digits=1)} %"
-        differences = {method: marked(top1[method] - top1[UNLIMITED]) for method in (STREAM, OVERLAPPED)}
+        reference = with_margin(*interval(table[UNLIMITED]), digits=digits) + unit
+        differences = {label: marked(table[label] - table[UNLIMITED], digits=digits) for label in (STREAM, OVERLAPPED)}
         rows.append({"optimizer": optimizer, "learning rate": f"{rate:g}", UNLIMITED: reference} | differences)
     return pd.DataFrame(rows)

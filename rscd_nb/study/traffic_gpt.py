@@ -17,13 +17,18 @@ from rscd_nb.study.equal_traffic import arm_named
 from rscd_nb.study.road_surfaces import STREAM, marked
 
 # %% ../../nbs/study/traffic_gpt.ipynb #5a071cb2
-def gpt_runs(
+def read_gpt_runs(
     records: str | Path,  # folder with equal_traffic_gpt.csv
 ) -> pd.DataFrame:  # a row per run; `is_final` is false for the tuning runs
-    "The GPT's runs, with the label of their method and their tuned keys as a dict."
+    "All runs of the GPT, with their tuned keys as a dict."
     runs = pd.read_csv(Path(records, "equal_traffic_gpt.csv"), converters={"setting": json.loads})
-    runs = runs.assign(method=[arm_named(arm)[1] for arm in runs["arm"]], is_final=runs["steps"] == runs["steps"].max())
-    return runs.dropna(subset="method")
+    return runs.assign(is_final=runs["steps"] == runs["steps"].max())
+
+
+def gpt_runs(records: str | Path) -> pd.DataFrame:
+    "The runs of the comparison in which each method is tuned, with the label of their method."
+    runs = read_gpt_runs(records)
+    return runs.assign(method=[arm_named(arm)[1] for arm in runs["arm"]]).dropna(subset="method")
 
 
 def gpt_losses(runs: pd.DataFrame) -> pd.DataFrame:  # a row per seed, a column per method
