@@ -57,7 +57,7 @@ from rscd_nb.study.road_surfaces import (
     POWERSGD,
     STREAM,
 )
-from rscd_nb.study.same_rate import SAME_RATE_ARMS, by_optimizer, same_rate_scores
+from rscd_nb.study.same_rate import SAME_RATE_ARMS, by_optimizer, same_rate_losses, same_rate_scores
 from rscd_nb.study.skew_statistics import ABLATIONS, DIRICHLET, DISJOINT, GOSSIP, IID, skew_scores
 from rscd_nb.study.traffic_gpt import gpt_losses, gpt_runs
 from rscd_nb.study.traffic_search import tuning_runs
@@ -369,6 +369,13 @@ def test_gossip_leads_overlapped_streaming_diloco_at_twice_its_best_rate():
     assert sign(top1[STREAM] - top1[OVERLAPPED]) == 1
     rates = {seeds[0].record["arm"]: seeds[0].record["config"]["train"]["lr"] for seeds in scored_trainings(runs())}
     assert rates["same_rate_adamw_overlapped_diloco"] == 2 * rates["eight_slow_overlapped_diloco"]
+
+
+def test_with_the_gpt_gossip_trails_allreduce_and_ties_with_overlapped_streaming_diloco():
+    losses = by_optimizer(same_rate_losses(RECORDS))
+    assert {name: table.count().tolist() for name, table in losses.items()} == {"AdamW": [3] * 3, "Muon": [3] * 3}
+    for name, table in losses.items():
+        assert [sign(table[STREAM] - table[label]) for label in (UNLIMITED, OVERLAPPED)] == [1, 0], name
 
 
 # Non-IID data

@@ -42,7 +42,7 @@ from rscd_nb.study.road_surfaces import (
     STREAM,
     link_name,
 )
-from rscd_nb.study.same_rate import by_optimizer, same_rate_scores
+from rscd_nb.study.same_rate import by_optimizer, same_rate_losses, same_rate_scores
 from rscd_nb.study.skew_recipe import recipe_figures, recipe_scores
 from rscd_nb.study.skew_statistics import ABLATIONS, DIRICHLET, DISJOINT, GOSSIP, share_of_bytes, skew_scores
 from rscd_nb.study.traffic_gpt import gpt_losses, gpt_runs
@@ -151,7 +151,9 @@ def _same_rate(runs: list[Run]) -> Numbers:
 # %% ../../nbs/study/results_numbers.ipynb #ef6eb38f
 def _gpt(records: str | Path) -> Numbers:
     losses = gpt_losses(gpt_runs(records))
-    return {"gpt_behind": with_margin(*interval(losses[STREAM] - losses[UNLIMITED]), digits=2)}
+    same_rate = by_optimizer(same_rate_losses(records))
+    tables = {"gpt_behind": losses, "gpt_with_adamw": same_rate["AdamW"], "gpt_with_muon": same_rate["Muon"]}
+    return {name: with_margin(*interval(loss[STREAM] - loss[UNLIMITED]), digits=2) for name, loss in tables.items()}
 
 # %% ../../nbs/study/results_numbers.ipynb #d86e106e
 def _skewed_fine_tuning(runs: list[Run]) -> Numbers:
