@@ -19,6 +19,7 @@ from rscd_nb.study.equal_traffic import (
     BLOCKING,
     BUDGETS,
     EAGER,
+    EIGHT_BITS,
     FIXED_STEP,
     FP32_NOLOCO,
     NOLOCO,
@@ -296,7 +297,8 @@ def test_three_seeds_resolve_one_to_two_points_on_eight_slow_machines():
 
 
 def test_what_three_seeds_resolve_on_eight_slow_machines():
-    best, beaten = [DILOCO, BLOCKING, OVERLAPPED], dict.fromkeys([SHORTENED, EAGER, NOLOCO, LOCAL, ACCUMULATED], 1)
+    best = [DILOCO, BLOCKING, OVERLAPPED]
+    beaten = dict.fromkeys([SHORTENED, EIGHT_BITS, EAGER, NOLOCO, LOCAL, ACCUMULATED], 1)
     assert leads("eight_slow", STREAM) == leads("eight_slow", SPARSE) == dict.fromkeys(best, 0) | beaten
     assert leads("eight_slow", FIXED_STEP) == dict.fromkeys(best, -1) | beaten
 
@@ -358,10 +360,22 @@ def at_adamws_rate() -> pd.DataFrame:
     return by_optimizer(same_rate_scores(runs()))["AdamW"]
 
 
-def test_gossip_misses_the_goal_by_about_as_much_as_with_its_tuned_rate():
-    top1 = at_adamws_rate()
-    assert (top1[UNLIMITED] - top1[STREAM]).mean() > 1
-    assert abs((top1[STREAM] - top1_of("eight_slow")[STREAM]).mean()) < 0.5
+def test_gossip_misses_the_goal_with_each_optimizer():
+    tables = by_optimizer(same_rate_scores(runs()))
+    assert [*tables] == ["SGD", "AdamW"]
+    for name, top1 in tables.items():
+        assert top1.count().tolist() == [3] * 3 and (top1[UNLIMITED] - top1[STREAM]).mean() > 1, name
+
+
+def test_with_adamw_gossip_loses_about_as_much_as_with_its_tuned_rate():
+    assert abs((at_adamws_rate()[STREAM] - top1_of("eight_slow")[STREAM]).mean()) < 0.5
+
+
+def test_overlapped_streaming_diloco_diverges_with_sgd():
+    losses = [
+        run.record["final"]["val_loss"] for run in runs() if run.record["arm"] == "same_rate_sgd_overlapped_diloco"
+    ]
+    assert len(losses) == 3 and min(losses) > 10 * math.log(10), "ten times the loss of a uniform guess"
 
 
 def test_gossip_leads_overlapped_streaming_diloco_at_twice_its_best_rate():

@@ -37,6 +37,7 @@ FIXED_STEP, TWO_BITS, SPARSE = f"{STREAM}, fixed outer step", "two-bit gossip", 
 BLOCKING, UNLIMITED = f"blocking Streaming {DILOCO}", f"{ALLREDUCE}, unlimited bandwidth"
 SHORTENED, OVERLAPPED = f"{BLOCKING}, fewer steps", f"overlapped Streaming {DILOCO}"
 EAGER, NOLOCO, ONE_INTERVAL = f"eager {DILOCO}", "NoLoCo", f"{STREAM}, one interval"
+EIGHT_BITS = f"eight-bit Streaming {DILOCO}"
 OURS = {  # these three by the end of a run's name
     "by_size": STREAM,
     "stream": FIXED_STEP,
@@ -49,6 +50,7 @@ BASELINES = {
     "streaming_diloco": BLOCKING,
     "short_diloco": SHORTENED,
     "overlapped_diloco": OVERLAPPED,
+    "int8_diloco": EIGHT_BITS,
     "eager_diloco": EAGER,
     "noloco": NOLOCO,
     "local_sgd": LOCAL,

@@ -142,11 +142,9 @@ def _traffic_findings(runs: list[Run]) -> Numbers:
 
 # %% ../../nbs/study/results_numbers.ipynb #885d2bc7
 def _same_rate(runs: list[Run]) -> Numbers:
-    top1 = by_optimizer(same_rate_scores(runs))["AdamW"]
-    return {
-        "same_rate_loss": _size(top1[UNLIMITED] - top1[STREAM]),
-        "same_rate_lead": _size(top1[STREAM] - top1[OVERLAPPED]),
-    }
+    tables = by_optimizer(same_rate_scores(runs))
+    losses = {f"loss_with_{name.lower()}": _size(top1[UNLIMITED] - top1[STREAM]) for name, top1 in tables.items()}
+    return losses | {"same_rate_lead": _size(tables["AdamW"][STREAM] - tables["AdamW"][OVERLAPPED])}
 
 # %% ../../nbs/study/results_numbers.ipynb #ef6eb38f
 def _gpt(records: str | Path) -> Numbers:

@@ -50,8 +50,8 @@ def _label(ax: Axes, means: pd.DataFrame, is_left: bool) -> None:
         )
 
 # %% ../../nbs/study/traffic_figure.ipynb #7d76755b
-_FAMILIES = {"streaming_diloco": "diloco", "short_diloco": "diloco", "noloco": "noloco"}  # by key of `BASELINES`
-_FAMILIES |= {"overlapped_diloco": "overlapped-diloco", "eager_diloco": "eager-diloco"}
+_FAMILIES = {"streaming_diloco": "diloco", "short_diloco": "diloco", "int8_diloco": "diloco"}  # by key of `BASELINES`
+_FAMILIES |= {"overlapped_diloco": "overlapped-diloco", "eager_diloco": "eager-diloco", "noloco": "noloco"}
 _COLOURS = (
     LABEL_COLOURS | {UNLIMITED: COLOURS["ddp"]} | {BASELINES[key]: COLOURS[name] for key, name in _FAMILIES.items()}
 )
