@@ -362,7 +362,7 @@ def at_adamws_rate() -> pd.DataFrame:
 
 def test_gossip_misses_the_goal_with_each_optimizer():
     tables = by_optimizer(same_rate_scores(runs()))
-    assert [*tables] == ["SGD", "AdamW"]
+    assert [*tables] == ["SGD", "AdamW", "Muon"]
     for name, top1 in tables.items():
         assert top1.count().tolist() == [3] * 3 and (top1[UNLIMITED] - top1[STREAM]).mean() > 1, name
 
@@ -376,6 +376,12 @@ def test_overlapped_streaming_diloco_diverges_with_sgd():
         run.record["final"]["val_loss"] for run in runs() if run.record["arm"] == "same_rate_sgd_overlapped_diloco"
     ]
     assert len(losses) == 3 and min(losses) > 10 * math.log(10), "ten times the loss of a uniform guess"
+
+
+def test_overlapped_streaming_diloco_diverges_in_one_seed_with_muon():
+    top1 = by_optimizer(same_rate_scores(runs()))["Muon"]
+    assert (top1[OVERLAPPED] < top1[UNLIMITED] / 2).sum() == 1
+    assert (top1[OVERLAPPED] < top1[STREAM]).all()
 
 
 def test_gossip_leads_overlapped_streaming_diloco_at_twice_its_best_rate():
